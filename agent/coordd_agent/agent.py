@@ -30,7 +30,6 @@ from coordd.processes.audit_file import close_all, open_audit
 from coordd.settings.config import split_seed
 from coordd.types import Index, ServerId, server_name
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.access.tokens import OwnToken
@@ -42,24 +41,15 @@ from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.catalog.written_ids import WrittenIds
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.disk_cache import LastKnown
-from coordd_agent.cluster.federation import Federation
-from coordd_agent.cluster.guard import ClusterGuard
-from coordd_agent.cluster.join_check import JoinCheck
-from coordd_agent.cluster.prepared_queries import with_own_position
-from coordd_agent.cluster.relay import Relay
-from coordd_agent.cluster.remote import AnyQuery, JoinedNames
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.audit import Audit
+from coordd_agent.identity.enrolment import Enrolment
+from coordd_agent.identity.guard import ClusterGuard
+from coordd_agent.identity.join_check import JoinCheck
 from coordd_agent.info import Metrics
-from coordd_agent.internal_errors import log_exceptions
-from coordd_agent.keys.replicas import Replicas
 from coordd_agent.listeners import Components, Listeners
-from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenters
@@ -67,6 +57,8 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
 from coordd_agent.requests.local_requests import LocalRequests
 from coordd_agent.requests.own_drains import OwnDrains
+from coordd_agent.runtime.internal_errors import log_exceptions
+from coordd_agent.runtime.log_monitor import RecentLog
 from coordd_agent.services.check_log import CheckLog
 from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
@@ -78,6 +70,14 @@ from coordd_agent.services.services_files import read_all
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import AgentSettings, HttpSettings
 from coordd_agent.settings_file import SettingsFile, load_files
+from coordd_agent.views.disk_cache import LastKnown
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.federation import Federation
+from coordd_agent.views.prepared_queries import with_own_position
+from coordd_agent.views.relay import Relay
+from coordd_agent.views.remote import AnyQuery, JoinedNames
+from coordd_agent.views.replicas import Replicas
+from coordd_agent.views.table import Subscriptions
 
 log = logging.getLogger(__name__)
 

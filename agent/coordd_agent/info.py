@@ -10,27 +10,27 @@ from coordd.messages.client import Info
 from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
 from coordd.processes.resource_usage import ResourceUsage
 from coordd.version import version
-from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.tokens import OwnToken
 from coordd_agent.access.unwritable import UnwritableServices
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.guard import ClusterGuard
-from coordd_agent.cluster.join_check import JoinCheck
-from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer
 from coordd_agent.httpserver.tls import Certificates
-from coordd_agent.internal_errors import INTERNAL_ERRORS
-from coordd_agent.keys.replicas import Replicas
-from coordd_agent.limits import REFUSALS
+from coordd_agent.identity.enrolment import Enrolment
+from coordd_agent.identity.guard import ClusterGuard
+from coordd_agent.identity.join_check import JoinCheck
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.limits import REFUSALS
 from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.remote import AnyQuery, RemoteQuery
+from coordd_agent.views.replicas import Replicas
+from coordd_agent.views.table import Subscriptions
 
 _MAX_VIEWS_SHOWN = 50
 VERSION = version()

@@ -20,7 +20,7 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.protocol import BodyMemory, Connection
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from tests.fuzz.target import encoded, on_new_loop, words
 from tests.unit.agent.checks.scripted_server import RESPONSE_HEAD, SERVING, checked
 from tests.unit.agent.etcd.grpc_client import EchoGateway, framed

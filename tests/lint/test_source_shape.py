@@ -231,9 +231,10 @@ FORBIDDEN: dict[str, list[Import]] = {
             ("httpserver", "etcd"),
             ("consul", "etcd"),
             ("etcd", "consul"),
-            ("access", "cluster"),
-            ("keys", "cluster"),
-            ("services", "cluster"),
+            ("access", "views"),
+            ("identity", "views"),
+            ("services", "identity"),
+            ("runtime", "services"),
             ("checks", "services"),
         ]
     ],

@@ -28,7 +28,7 @@ from coordd.messages.query import (
     ServiceNames,
 )
 from coordd.types import make_server_id
-from coordd_agent.cluster.remote import NO_PATH, JoinedNames, JoinedServers, RemoteQuery
+from coordd_agent.views.remote import NO_PATH, JoinedNames, JoinedServers, RemoteQuery
 
 
 def node(name: str, address: str, meta: dict[str, str] | None = None, tagged: dict[str, str] | None = None) -> NodeInfo:

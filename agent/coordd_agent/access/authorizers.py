@@ -34,8 +34,8 @@ from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import AcceptedTokens, token_key
 from coordd_agent.cluster_client import ClusterClient, unwrap
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import record_refusal
 
 CACHE_TTL_S = 5.0
 EXPIRED_TTL_S = 0.25

@@ -26,7 +26,7 @@ from coordd.fair_queue import FairQueue
 from coordd.quotas import Held
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.access.worker import FilterWorker
-from coordd_agent.limits import LoggedQuota
+from coordd_agent.runtime.limits import LoggedQuota
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from coordd.errors import BusyError, TimedOutError
 from coordd.quotas import OF_HOST, OF_TOKEN, Caller, Held, Quota, Share
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.semaphore import FairSemaphore
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.limits import record_refusal
 
 UNAUTHENTICATED = Share(OF_TOKEN.part, "without a valid token")
 """As large as the share of a token: in many clusters most clients are anonymous."""

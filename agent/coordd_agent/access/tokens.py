@@ -14,8 +14,8 @@ from coordd.backoff import Backoff
 from coordd.errors import ConfigError, CoorddError, DeniedError, NotFoundError
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.processes.file_access import exposure, is_file
-from coordd_agent.access.enrolment import renewal
 from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.identity.enrolment import renewal
 from coordd_agent.services.persistence import kept_token
 from coordd_agent.settings import AgentSettings
 

@@ -12,7 +12,7 @@ from coordd.errors import BusyError
 from coordd.fair_queue import Owner
 from coordd.quotas import Caller, Held, Quota
 from coordd_agent.access.semaphore import FairSemaphore
-from coordd_agent.limits import LoggedQuota, record_refusal
+from coordd_agent.runtime.limits import LoggedQuota, record_refusal
 
 T = TypeVar("T")
 

@@ -16,10 +16,10 @@ from coordd.messages.client import ReadResult
 from coordd.messages.query import Checks, ListCoordinates
 from coordd.messages.server_health import ServerStatuses
 from coordd.types import Index
-from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster_client import suppress_transient
 from coordd_agent.consul.parameters import CacheControl
 from coordd_agent.requests.dispatch import Cached
+from coordd_agent.views.remote import AnyQuery
 
 _REVALIDATION_SHARE = 0.5
 """The share of a request's remaining time that a revalidation gets if `stale-if-error` applies."""

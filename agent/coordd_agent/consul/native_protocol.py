@@ -27,13 +27,13 @@ from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply, unwrap_forwar
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
 from coordd.messages.value_count import has_too_many_values
-from coordd_agent.cluster.relay import error_reply
-from coordd_agent.cluster.result_size import result_size
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
 from coordd_agent.consul.host.access import READ
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.requests.local import TOO_MANY_VALUES, require_hashable
+from coordd_agent.views.relay import error_reply
+from coordd_agent.views.result_size import result_size
 
 MAX_S = 900.0
 _MIN_IDLE_MS = 1000

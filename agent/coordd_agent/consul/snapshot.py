@@ -10,10 +10,10 @@ from typing import IO
 from coordd import limits
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, ReplyBody
-from coordd_agent.cluster import backups
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request, Stream
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.requests import backups
 
 _PIECE = 256 * 1024
 _IN_MEMORY = 4 * 1024 * 1024

@@ -18,7 +18,6 @@ from typing import NamedTuple, TypeAlias
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.catalog.node_ids import find_by_id, is_id, is_id_prefix
-from coordd_agent.cluster.prepared_queries import failover_order, ttl_seconds
 from coordd_agent.dns import records as make
 from coordd_agent.dns.names import (
     AddressLookup,
@@ -56,6 +55,7 @@ from coordd_agent.dns.records import (
 from coordd_agent.dns.selection import Rank, by_distance, by_locality, has_longer_tag, in_order, select, tier_lengths
 from coordd_agent.dns.views import HostLookup, Instance, NodeView, Views, node_address, service_address, service_port
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views.prepared_queries import failover_order, ttl_seconds
 
 MAX_ALIASES = 16
 """Maximum length of a CNAME chain up to its last name in our own domains."""

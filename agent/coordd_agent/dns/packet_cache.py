@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat
 from typing import NamedTuple
 
-from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns.recent import RecentResponses, TimeBudget
 from coordd_agent.dns.rotation import OBJECT_BYTES, Rotation, in_rounds
+from coordd_agent.views.remote import AnyQuery
 
 MISS = repeat(b"")
 _ONLY_TURN: Iterator[int] = repeat(0)

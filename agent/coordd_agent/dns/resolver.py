@@ -21,8 +21,6 @@ from typing import NamedTuple
 from coordd.errors import InvalidError
 from coordd.messages.client import DnsTrace
 from coordd_agent.catalog.locality import UNKNOWN, Location
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns.answers import MAX_ALIASES, Resolution
 from coordd_agent.dns.names import ReverseLookup, parse
 from coordd_agent.dns.packet_cache import PacketCache
@@ -34,6 +32,8 @@ from coordd_agent.dns.rotation import rotation_of
 from coordd_agent.dns.trace import trace
 from coordd_agent.dns.views import ConversionCache, HostLookup, Overlay, Views, listing_query
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.remote import AnyQuery
 
 log = logging.getLogger(__name__)
 

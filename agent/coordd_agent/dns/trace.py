@@ -4,8 +4,6 @@ from collections.abc import Mapping, Sequence
 
 from coordd.messages.client import DnsTrace, InstanceTrace
 from coordd.messages.query import ServiceHealth
-from coordd_agent.cluster.prepared_queries import instances_query
-from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.dns import records as make
 from coordd_agent.dns.names import Lookup, QueryLookup, ServiceLookup, parse
 from coordd_agent.dns.packets import MAX_TCP_SRV_ANSWERS, DnsAnswer, Record, Transport, pack, udp_size
@@ -14,6 +12,8 @@ from coordd_agent.dns.records import AAAA, ANY, RCODES, SRV, A
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Instance, Views
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views.prepared_queries import instances_query
+from coordd_agent.views.remote import AnyQuery
 
 
 def trace(

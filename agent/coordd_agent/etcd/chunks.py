@@ -12,7 +12,7 @@ from typing import NamedTuple
 from coordd.quotas import Held, Quota
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, EtcdError
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.limits import record_refusal
 
 MAX_RESPONSE_BYTES = (1 << 31) - 1
 """Largest gRPC message, as in etcd."""

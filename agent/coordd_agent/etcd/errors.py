@@ -16,8 +16,8 @@ from coordd.errors import (
 )
 from coordd.messages import reasons
 from coordd.messages.refusals import Busy, Invalid, NotFound
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import record_refusal
 
 CANCELLED, UNKNOWN, INVALID, TIMED_OUT, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = 1, 2, 3, 4, 5, 6, 7, 8, 9
 OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 11, 12, 13, 14, 16

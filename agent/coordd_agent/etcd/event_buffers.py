@@ -1,4 +1,4 @@
-"""Recent events of the watched key ranges, which the change stream delivers (`keys/feeds.py`).
+"""Recent events of the watched key ranges, which the change stream delivers (`views/feeds.py`).
 
 Watches with the same token and range share one buffer, and buffers share each event's encoding. A
 watch stores only its position. If it is behind its buffer, or has none, it reads the history
@@ -18,9 +18,9 @@ from coordd.messages.client import Read
 from coordd.messages.keyspace import KeyChange, KeyDelta, KvEvents, ListKvEvents
 from coordd.types import Index
 from coordd_agent.etcd.pages import Event, Page, encode_event
-from coordd_agent.future import Future
-from coordd_agent.keys.feeds import Feed, Feeds, KeyRange
-from coordd_agent.keys.pacer import Pacer
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.pacer import Pacer
+from coordd_agent.views.feeds import Feed, Feeds, KeyRange
 
 MAX_BYTES = 8 << 20
 """Memory for the events of all buffers."""

@@ -39,7 +39,6 @@ from coordd.messages.keyspace import (
 )
 from coordd.messages.refusals import Invalid
 from coordd_agent.access.budget import SLICE_BYTES
-from coordd_agent.cluster.result_size import operation_size
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection import wire
@@ -59,7 +58,8 @@ from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
 from coordd_agent.etcd.replica_reads import encode_range, find_replica, range_size
 from coordd_agent.etcd.responses import PLAIN_RESULTS, encode_body, encode_body_in_slices
-from coordd_agent.keys.replicas import Replica
+from coordd_agent.views.replicas import Replica
+from coordd_agent.views.result_size import operation_size
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 

@@ -27,8 +27,8 @@ from coordd_agent.etcd.keys import bytes_of, lease_of, session_of
 from coordd_agent.etcd.kv import DELETE_S
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.ranges import collect, open_range
-from coordd_agent.future import Future
 from coordd_agent.requests.renewals import Outcome, outcome_by
+from coordd_agent.runtime.future import Future
 
 MIN_TTL_S = 2
 """Shorter TTLs are raised to this minimum, as in etcd."""

@@ -22,8 +22,8 @@ from coordd.types import Index
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import bytes_of, key_value
 from coordd_agent.etcd.protocol import value_of
-from coordd_agent.keys.pacer import Pacer
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.runtime.pacer import Pacer
 
 CACHE_TTL_S, MAX_CACHED_PAGES = 0.5, 16
 """How long a page with events is cached for later watches, and the maximum number of cached

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from coordd.lru import LruCache
 from coordd.quotas import OF_HOST, Share
 from coordd_agent.access.worker import SerialWorker
-from coordd_agent.limits import LoggedQuota
+from coordd_agent.runtime.limits import LoggedQuota
 
 MAX_WAITING = 256
 _OF_USER = Share(1 / 16, "for this user")

@@ -15,12 +15,12 @@ from coordd.messages.client import Consistency
 from coordd.messages.keyspace import Attribute, KvPair, Range, ReadRange
 from coordd.types import Index
 from coordd_agent.access.budget import SLICE_BYTES
-from coordd_agent.cluster.result_size import pairs_size
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.keys import rest_of
 from coordd_agent.etcd.responses import add_keys
+from coordd_agent.views.result_size import pairs_size
 
 _FIELDS = {"create": "create_index", "modify": "modify_index"}
 _PAIR_BYTES = 200

@@ -1,4 +1,4 @@
-"""Answers Range requests from the agent's replicas (`keys/replicas.py`).
+"""Answers Range requests from the agent's replicas (`views/replicas.py`).
 
 A replica keeps its keys in order as encoded `kvs` fields, so a response is a concatenated slice.
 Serializable reads use the same sync as linearizable ones: it costs the same one round trip.
@@ -13,7 +13,7 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.keys import ALL, key_value
-from coordd_agent.keys.replicas import Replica
+from coordd_agent.views.replicas import Replica
 
 MAX_KEYS, MAX_BYTES = 4096, 1 << 20
 """Larger responses are read from the servers in pages, with bounded memory."""

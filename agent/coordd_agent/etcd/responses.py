@@ -10,11 +10,11 @@ from typing import Any
 from coordd.messages.keyspace import Deleted, KvOutcome, KvPair, OperationResult, PutDone, Range, TxnResult
 from coordd.types import Index
 from coordd_agent.access.budget import SLICE_BYTES
-from coordd_agent.cluster.result_size import PAIR_BYTES
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.keys import key_value
+from coordd_agent.views.result_size import PAIR_BYTES
 
 _KINDS = {
     Range: ("response_range", wire.RangeResponse),

@@ -37,8 +37,8 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.pages import Event
 from coordd_agent.etcd.watch_delivery import Timeline, Watch
 from coordd_agent.etcd.watch_start import NewWatch, Start
-from coordd_agent.keys import pacer
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime import pacer
+from coordd_agent.runtime.limits import record_refusal
 
 MAX_WATCHES = limits.ETCD_WATCHES.size
 _WATCH_BYTES, _KEY_COPIES = 6 * 1024, 8

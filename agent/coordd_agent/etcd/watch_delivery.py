@@ -33,8 +33,8 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.etcd.pages import Event, Page, without_transient_puts
-from coordd_agent.future import Future
-from coordd_agent.keys.pacer import Pacer
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.pacer import Pacer
 
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024

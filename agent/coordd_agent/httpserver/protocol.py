@@ -29,15 +29,15 @@ from coordd import limits
 from coordd.errors import BusyError
 from coordd.quotas import OverShareError
 from coordd_agent.access.quotas import memory_caller
-from coordd_agent.eager_task import EagerTask
-from coordd_agent.future import Future
 from coordd_agent.httpserver.paths import NATIVE_PATH, path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import LazyReply, PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import LoggedQuota
 from coordd_agent.metrics.api_requests import CLIENT_CLOSED
+from coordd_agent.runtime.eager_task import EagerTask
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import LoggedQuota
 
 MAX_HEAD_BYTES = limits.HTTP_HEAD.size
 MAX_HEADERS = limits.HTTP_HEADERS.size

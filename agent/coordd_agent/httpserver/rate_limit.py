@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 
 from coordd.lru import LruCache
 from coordd.quotas import token_key
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.limits import record_refusal
 
 BURST_S = 2.0
 MAX_BUCKETS = 8_192

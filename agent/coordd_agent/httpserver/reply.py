@@ -10,8 +10,8 @@ from typing import TypeAlias, final
 
 import msgspec
 
-from coordd_agent.future import Future
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.runtime.future import Future
 
 TEXT = "text/plain; charset=utf-8"
 REASON = "X-Coordd-Reason"

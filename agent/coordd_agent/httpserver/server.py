@@ -34,8 +34,8 @@ from coordd.settings.config import split_address
 from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, BodyMemory, Connection, Handler
 from coordd_agent.httpserver.rate_limit import host_of, other_host
 from coordd_agent.httpserver.reply import Reply, plain
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import record_refusal
 from coordd_agent.settings import HttpSettings
 
 log = logging.getLogger(__name__)

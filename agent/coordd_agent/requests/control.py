@@ -15,14 +15,14 @@ from coordd.processes.advice import shell_command
 from coordd_agent.access.tokens import OwnToken, Tokens, Use
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
-from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.log_monitor import RecentLog
+from coordd_agent.runtime.log_monitor import RecentLog
 from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings_file import SettingsFile
+from coordd_agent.views.dns_pins import Cache
 
 log = logging.getLogger(__name__)
 

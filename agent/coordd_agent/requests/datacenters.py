@@ -1,7 +1,7 @@
 """The remote datacenters that this agent's clients have sent requests to.
 
 A `Datacenter` is created on first use. It has the same components as the agent has for the local
-datacenter, built on `cluster/remote.py`. The servers reject unknown names immediately, and those
+datacenter, built on `views/remote.py`. The servers reject unknown names immediately, and those
 are not cached. A datacenter that has left is dropped at its next refresh. A remote datacenter
 authorizes its own tokens, so it gets no access to this host's services, checks and settings.
 """
@@ -14,14 +14,14 @@ from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
 from coordd.messages.query import Query
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.federation import Federation
-from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, confirmed_names, joined
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.cluster_client import ClusterClient, unwrap
-from coordd_agent.future import Future, StartTask
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import record_refusal
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.runtime.future import Future, StartTask
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import record_refusal
+from coordd_agent.views.federation import Federation
+from coordd_agent.views.remote import JoinedNames, Remote, RemoteQuery, confirmed_names, joined
+from coordd_agent.views.table import Subscriptions
 
 _FRESH_S = 30.0
 TIMEOUT_S = 5.0

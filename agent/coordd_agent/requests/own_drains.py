@@ -11,7 +11,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages import drain
 from coordd.messages.query import Catalog, NodeCatalog
 from coordd_agent.catalog.anti_entropy import AntiEntropy
-from coordd_agent.cluster.cache import Cache
+from coordd_agent.views.dns_pins import Cache
 
 _POLL_S, _MAX_POLLS = 0.005, 40
 """These bound the wait for the view's first result."""

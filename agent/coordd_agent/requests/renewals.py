@@ -34,10 +34,10 @@ from coordd.messages.renewals import DENIED, MAX_SESSIONS, Renewal, RenewalResul
 from coordd.quotas import Held
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
-from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.future import Future, StartTask
-from coordd_agent.internal_errors import to_client_error
+from coordd_agent.runtime.future import Future, StartTask
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.views.remote import Remote
 
 MAX_RENEWALS = 32_768
 """Sessions that may be queued or in flight. Further renewals wait for a slot."""

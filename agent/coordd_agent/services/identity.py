@@ -1,6 +1,6 @@
 """Decides who an agent is: its node's name and id, its token, and the servers that it knows.
 
-`decide` is pure. The agent calls it at startup, and `access/enrolment.py` calls it again with the
+`decide` is pure. The agent calls it at startup, and `identity/enrolment.py` calls it again with the
 cluster's facts until no action is left. The first matching row applies:
 
 | The saved token | Other facts | Result |

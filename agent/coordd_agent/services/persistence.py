@@ -68,7 +68,7 @@ RESULTS_FILE = "ttl-reports.json"
 
 
 class KnownCluster(msgspec.Struct, frozen=True):
-    """The cluster that the agent belongs to (`cluster/guard.py`)."""
+    """The cluster that the agent belongs to (`identity/guard.py`)."""
 
     id: str
     acl_enabled: bool

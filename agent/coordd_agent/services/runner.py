@@ -14,7 +14,7 @@ from coordd.services.check_kinds import SCRIPTS_OFF, Kind, kind_of
 from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import Outcome, TtlTimer, run_check, shorten
 from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.future import StartTask
+from coordd_agent.runtime.future import StartTask
 from coordd_agent.services import alias_check
 from coordd_agent.services.holder_leases import HolderLeases
 from coordd_agent.services.registry import CheckState, Registry

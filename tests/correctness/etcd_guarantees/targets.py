@@ -31,8 +31,8 @@ ETCD_RELEASE = "trixie"
 """The Debian release with etcd 3.5. etcd 3.4.23 answers progress requests ahead of events."""
 _STATUS_TIMEOUT_S = 2.0
 _AGENT_WITHOUT_READ_INDEX = """
-from coordd_agent.future import Future
-from coordd_agent.keys.replicas import Replica
+from coordd_agent.runtime.future import Future
+from coordd_agent.views.replicas import Replica
 from coordd_agent.main import main
 
 done = Future()

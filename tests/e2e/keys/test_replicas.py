@@ -9,7 +9,7 @@ from coordd.messages.client import TransferRequest
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import KeyChange
 from coordd_agent.etcd.connection import wire
-from coordd_agent.keys.feeds import Feeds, KeyRange
+from coordd_agent.views.feeds import Feeds, KeyRange
 from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for

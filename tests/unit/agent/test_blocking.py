@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.query import KvList, KvPairs
-from coordd_agent.future import Future
 from coordd_agent.requests.blocking import LAG_ATTEMPTS, LAG_S, BlockingQueries, Wait, decide
+from coordd_agent.runtime.future import Future
 
 BODY = Read(KvList("a"), index=10, wait_ms=1000)
 STALE = replace(BODY, consistency="stale")

@@ -11,11 +11,10 @@ from coordd.messages.command import AclDeleteToken, Deregister
 from coordd.messages.query import Coordinates, Health, ListCoordinates, Query, ServiceHealth
 from coordd.quotas import OverShareError
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster import cache as cache_module
-from coordd_agent.cluster import subscriptions as module
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from coordd_agent.views import dns_pins, table
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.cluster import accessor_of
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
@@ -130,7 +129,7 @@ async def test_denied_subscription_keeps_the_view_and_does_not_block_waiters(clu
 
 
 async def test_denied_view_expires_after_a_day(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache_module, "HELD_S", 0.0)
+    monkeypatch.setattr(dns_pins, "HELD_S", 0.0)
     await use_token(cluster)
     cache, changed = await caching(cluster, WEB)
     await cluster.apply(AclDeleteToken(accessor_of("dns")))
@@ -196,7 +195,7 @@ async def test_coordinates_are_refreshed_periodically(cluster: UnitCluster) -> N
 
 
 async def test_subscription_quota_is_shared_fairly(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_FOR_CALLERS", 4)
+    monkeypatch.setattr(table, "MAX_FOR_CALLERS", 4)
     async with running() as group, contextlib.AsyncExitStack() as stack:
         authorizers = Authorizers(cluster.agent_client)
         authorizers.accept("greedy")

@@ -12,11 +12,11 @@ from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster import disk_cache
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.disk_cache import FILE, LastKnown
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from coordd_agent.views import disk_cache
+from coordd_agent.views.disk_cache import FILE, LastKnown
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.table import Subscriptions
 from tests.support.policies import native_policy, prefix
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster

@@ -16,11 +16,11 @@ from coordd.errors import DiskFullError
 from coordd.messages.command import AclDeleteToken, CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.prepared_query import DeletePreparedQuery, PreparedQuery, PutPreparedQuery
-from coordd_agent.cluster import disk_cache
-from coordd_agent.cluster.disk_cache import FILE
 from coordd_agent.dns import names
 from coordd_agent.services.store import write_durably
 from coordd_agent.settings import CacheSettings, DnsSettings
+from coordd_agent.views import disk_cache
+from coordd_agent.views.disk_cache import FILE
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.virtual.network import Conditions

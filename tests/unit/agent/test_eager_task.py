@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from coordd_agent.eager_task import EagerTask
-from coordd_agent.future import Future
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.eager_task import EagerTask
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 
 
 async def settle() -> None:

@@ -9,9 +9,9 @@ from coordd.messages import command as c
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import Health, KvList, ServiceHealth
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.subscriptions import Subscriptions
-from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.views.replicas import Replicas
+from coordd_agent.views.table import Subscriptions
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 WEB = ServiceHealth("web")

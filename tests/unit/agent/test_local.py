@@ -34,11 +34,11 @@ from coordd.messages.query import Health, KvGet, KvList, ServiceHealth
 from coordd.messages.stream import Delta
 from coordd.transport.clients import ClientSocket, Connection
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.relay import Relay
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.requests import local as module
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local import LocalSocket
+from coordd_agent.views.relay import Relay
+from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.connections import VirtualClientSocket, VirtualConnector
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
@@ -234,7 +234,7 @@ async def test_identical_subscriptions_of_programs_are_shared(cluster: UnitClust
 
 
 async def test_subscriptions_per_program_are_limited(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordd_agent.cluster.relay.MAX_SUBSCRIPTIONS", 4)
+    monkeypatch.setattr("coordd_agent.views.relay.MAX_SUBSCRIPTIONS", 4)
     refused: list[ReplyBody] = []
 
     def take(reply: ReplyBody) -> bool:
@@ -254,7 +254,7 @@ async def test_subscriptions_end_with_their_program(
     cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SWEEP_S", 0.05)
-    monkeypatch.setattr("coordd_agent.cluster.subscriptions.LINGER_S", 0.05)
+    monkeypatch.setattr("coordd_agent.views.table.LINGER_S", 0.05)
     async with local_socket(tmp_path, cluster) as (_, _, client):
         views = client.subscribe(WEB)
         await anext(views)

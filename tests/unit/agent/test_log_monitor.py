@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from coordd.errors import CoorddError, InternalError
-from coordd_agent import internal_errors, log_monitor
-from coordd_agent.internal_errors import INTERNAL_ERRORS, to_client_error
-from coordd_agent.log_monitor import RecentLog
+from coordd_agent.runtime import internal_errors, log_monitor
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS, to_client_error
+from coordd_agent.runtime.log_monitor import RecentLog
 
 log = logging.getLogger("test")
 

@@ -15,15 +15,15 @@ from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks, W
 from coordd.messages.query import KvGet, ListNodes
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster import shared_reads as reads_module
-from coordd_agent.cluster import subscriptions as subscriptions_module
-from coordd_agent.cluster.remote import Remote
-from coordd_agent.cluster.shared_reads import SharedReads
-from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.requests import dispatch as requests_module
 from coordd_agent.requests.blocking import LAG_S
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from coordd_agent.services.registrations import NO_REGISTRATIONS
+from coordd_agent.views import shared_reads as reads_module
+from coordd_agent.views import table
+from coordd_agent.views.remote import Remote
+from coordd_agent.views.shared_reads import SharedReads
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
@@ -101,7 +101,7 @@ async def test_tokens_share_no_reads_or_subscriptions(cluster: UnitCluster) -> N
 async def test_waiters_share_one_subscription_that_closes_after_them(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriptions_module, "LINGER_S", 0.01)
+    monkeypatch.setattr(table, "LINGER_S", 0.01)
     requests, subscriptions = new_requests(cluster)
     cluster.state.done(KvPut("k", b"1"))
     index = cluster.state.index

@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 
 from coordd_agent.agent import Agent
-from coordd_agent.cluster.relay import error_reply
-from coordd_agent.internal_errors import to_client_error
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.views.relay import error_reply
 
 
 async def test_request_during_shutdown_gets_a_retryable_error() -> None:

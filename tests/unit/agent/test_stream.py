@@ -14,13 +14,13 @@ from coordd.messages import command as c
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.query import Health, HealthEntry, NodeInfo, ServiceHealth, ServiceInfo
 from coordd.messages.stream import Delta
-from coordd_agent.cluster import subscriptions as subscriptions_module
-from coordd_agent.cluster.cache import CachedView
-from coordd_agent.cluster.disk_format import Content, Moment, encode
-from coordd_agent.cluster.relay import _Relayed
-from coordd_agent.cluster.subscriptions import encoded_size, size_after
 from coordd_agent.dns.views import ConversionCache
 from coordd_agent.requests import blocking
+from coordd_agent.views import table
+from coordd_agent.views.disk_format import Content, Moment, encode
+from coordd_agent.views.dns_pins import CachedView
+from coordd_agent.views.relay import _Relayed
+from coordd_agent.views.table import encoded_size, size_after
 from tests.support.server.builders import expect
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
@@ -80,7 +80,7 @@ async def test_blocking_query_falls_back_to_the_index(
         return InvalidError("the response is too large") if is_large else None
 
     if reason == "memory":
-        monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
+        monkeypatch.setattr(table, "MAX_STREAMED_BYTES", 0)
     else:
         cluster.proxy.on_request = only_small_views
     index = cluster.state.done(register(1)).index

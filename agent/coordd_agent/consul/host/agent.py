@@ -28,7 +28,6 @@ from coordd.types import server_name
 from coordd.version import version
 from coordd_agent.access.local_permissions import may_see_node, require_change
 from coordd_agent.access.tokens import Use
-from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request, Stream
 from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, while_allowed
 from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
@@ -41,8 +40,9 @@ from coordd_agent.consul.replies import acl_filter_headers
 from coordd_agent.consul.schemas import Member
 from coordd_agent.consul.services.coordinate import coord
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.log_monitor import LEVELS, watch_log
+from coordd_agent.runtime.log_monitor import LEVELS, watch_log
 from coordd_agent.services.registrations import set_maintenance
+from coordd_agent.views.result_size import ROW_BYTES
 
 VERSION = version()
 BUILD_DATE = "1970-01-01T00:00:00Z"

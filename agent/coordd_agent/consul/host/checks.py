@@ -16,7 +16,6 @@ from coordd_agent.access.local_permissions import (
     require_check,
     require_check_ids,
 )
-from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
 from coordd_agent.consul.host.access import (
     BY_SERVICE,
@@ -40,6 +39,7 @@ from coordd_agent.services.registrations import (
     set_maintenance,
     with_unique_ids,
 )
+from coordd_agent.views.result_size import ROW_BYTES
 
 
 class _Update(msgspec.Struct, frozen=True, rename="pascal"):

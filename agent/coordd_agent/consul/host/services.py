@@ -14,7 +14,6 @@ from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
 from coordd_agent.access.local_permissions import authorized, may_see_service, require_change, require_registration
 from coordd_agent.catalog.drains import with_effects
-from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
 from coordd_agent.consul.host.schemas import AgentServiceHealth
@@ -35,6 +34,7 @@ from coordd_agent.services.registrations import (
     set_maintenance,
     with_unique_ids,
 )
+from coordd_agent.views.result_size import ROW_BYTES
 
 SERVICE_REASON = "Maintenance mode is enabled for this service, but no reason was provided. This is a default message."
 _HTTP_STATUS = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}

@@ -16,11 +16,11 @@ from coordd.services.query_selection import select_instances
 from coordd.services.server_instances import SERVERS
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
-from coordd_agent.cluster.prepared_queries import failover_order, instances_query, least_outdated
-from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.consul.endpoint import Request
 from coordd_agent.consul.services.server_service import instance_of, with_statuses
 from coordd_agent.requests.datacenters import TIMEOUT_S
+from coordd_agent.views.prepared_queries import failover_order, instances_query, least_outdated
+from coordd_agent.views.remote import JoinedNames, RemoteQuery
 
 _STANDALONE_WAIT_S = 1.0
 """How long the agent of a standalone cluster waits for the list of datacenters."""

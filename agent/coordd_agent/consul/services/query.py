@@ -26,7 +26,6 @@ from coordd.services.query_selection import has_other_filters, lacks_filters, se
 from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
 from coordd_agent.catalog.node_ids import is_id
-from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.consul import schemas
 from coordd_agent.consul.access.secrets import HIDDEN, visible_secrets
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Read, Request
@@ -41,6 +40,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 from coordd_agent.services.consul_definitions import meta_error
 from coordd_agent.services.consul_json import JsonError, parse_bool, parse_duration, parse_int
+from coordd_agent.views.prepared_queries import instances_query
 
 _NO_UUID = "failed prepared query lookup: index error: UUID must be 36 characters"
 _NOT_FOUND = "Query not found"

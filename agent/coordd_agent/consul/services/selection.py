@@ -19,9 +19,9 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd_agent.catalog.locality import rtt_from
-from coordd_agent.cluster.prepared_queries import positions_query, with_own_position
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Parameter, Request
+from coordd_agent.views.prepared_queries import positions_query, with_own_position
 
 FILTER = Parameter("filter", "A filter expression that the items must match")
 NEAR = Parameter("near", "Sort by distance from this node; `_agent` means the local node")

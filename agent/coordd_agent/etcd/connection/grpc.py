@@ -23,7 +23,6 @@ from coordd import limits
 from coordd.errors import BusyError
 from coordd.quotas import Held
 from coordd_agent.access.budget import COPY_DIVISOR, SLICE_BYTES
-from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, encode
 from coordd_agent.etcd.connection.message_size import has_more_fields
@@ -44,8 +43,9 @@ from coordd_agent.etcd.errors import (
 )
 from coordd_agent.etcd.method import FastCall, Method, UnaryHandler
 from coordd_agent.httpserver.protocol import Handler
-from coordd_agent.limits import record_refusal
 from coordd_agent.metrics.api_requests import ETCD_REQUESTS
+from coordd_agent.runtime.eager_task import EagerTask
+from coordd_agent.runtime.limits import record_refusal
 
 MAX_MESSAGE_BYTES = limits.ETCD_MESSAGE.size
 _MAX_FIELDS = limits.ETCD_MESSAGE_FIELDS.size

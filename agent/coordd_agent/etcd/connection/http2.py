@@ -46,12 +46,12 @@ from coordd_agent.etcd.connection.stream import (
     frame,
 )
 from coordd_agent.etcd.errors import RECONNECT_METHODS
-from coordd_agent.future import Future
 from coordd_agent.httpserver.protocol import OUTAGE_S
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.tls import common_name
-from coordd_agent.limits import record_refusal
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.limits import record_refusal
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 STREAM_BYTES = 4 * 1024

@@ -23,9 +23,9 @@ from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.protocol import BodyMemory
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.server import HttpServer, for_etcd
-from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
+from coordd_agent.views.replicas import Replicas
 
 METHODS: tuple[Method, ...] = (
     *(method._replace(max_bytes=limits.ETCD_AUTH_REQUEST.size) for method in auth.METHODS),

@@ -14,8 +14,8 @@ from typing import Protocol
 import msgspec
 
 from coordd.quotas import Held
-from coordd_agent.future import Future
 from coordd_agent.httpserver.protocol import HIGH_LOAD
+from coordd_agent.runtime.future import Future
 
 STREAM_WINDOW = 65_535
 """The flow-control window of a stream for incoming data."""

@@ -13,7 +13,7 @@ from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Stream, head,
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.reply import Reply, await_reply, plain
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.internal_errors import to_client_error
+from coordd_agent.runtime.internal_errors import to_client_error
 
 
 class Exchange:

@@ -15,7 +15,7 @@ from coordd.raft.settings import RaftSettings
 from coordd.server.peers.roster import Contact
 from coordd.state.machine import Applied, Machine
 from coordd.types import Configuration, Index, Member, Term
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, ServerEntry
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.host import SimulatedHost

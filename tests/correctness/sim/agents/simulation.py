@@ -19,8 +19,8 @@ from coordd.messages.query import ServiceHealth
 from coordd.server.runtime.tasks import Budget
 from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog, key_log
-from coordd_agent.keys import replicas
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views import replicas
 from tests.correctness.sim.agents import readers, views
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.drains import Drains

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.datacenter import DatacenterInfo
-from coordd_agent.cluster.disk_cache import FILE, MIN_PAUSE_S
+from coordd_agent.views.disk_cache import FILE, MIN_PAUSE_S
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer

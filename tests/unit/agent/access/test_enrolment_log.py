@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from coordd.errors import NoLeaderError
-from coordd_agent.access.enrolment import Enrolment
+from coordd_agent.identity.enrolment import Enrolment
 from coordd_agent.services.identity import Configured, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
 

@@ -21,8 +21,8 @@ from coordd_agent.access import invalidation
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.tokens import OwnToken
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.views.table import Subscriptions
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 

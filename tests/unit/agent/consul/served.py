@@ -15,23 +15,23 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed
 from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.locality import Location
-from coordd_agent.cluster import backups
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.application import Application
 from coordd_agent.consul.routes import Routes
 from coordd_agent.dns.resolver import Resolver
-from coordd_agent.future import StartTask
 from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.log_monitor import RecentLog
+from coordd_agent.requests import backups
 from coordd_agent.requests.agent_info import MAX_EVENT_VERDICTS, AboutAgent
 from coordd_agent.requests.datacenters import Datacenters as JoinedDatacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local_requests import LocalRequests
+from coordd_agent.runtime.future import StartTask
+from coordd_agent.runtime.log_monitor import RecentLog
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings, SyncSettings
+from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.http import Response
 from tests.unit.agent.consul.response_schemas import check_schema
 from tests.unit.agent.support.cluster import UnitCluster

@@ -14,9 +14,9 @@ from coordd.messages.command import AclBootstrap
 from coordd.messages.query import ListChecks, ListNodes, ServiceHealth
 from coordd.messages.server_health import SetServerStatus
 from coordd.state.machine import Machine
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.routes import ENDPOINTS, Routes
+from coordd_agent.views.table import Subscriptions
 from tests.support.state.empty import open_state
 from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash

@@ -28,10 +28,10 @@ from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance,
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.server_health import SetServerStatus
-from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.requests import blocking
+from coordd_agent.views.remote import JoinedServers, follow
 from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import ConsulApi

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
 from coordd_agent.consul.routes import ENDPOINTS
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from tests.support.edge_cases import STRINGS
 from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
 from tests.unit.agent.consul.served import ConsulApi

@@ -7,8 +7,8 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ListServices, ServiceHealth
-from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.dns.packets import Transport
+from coordd_agent.views.remote import JoinedNames, RemoteQuery
 from tests.support.dns_catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.client import DnsClient, strings
 

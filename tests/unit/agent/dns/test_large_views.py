@@ -12,10 +12,10 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ListNodes, ListServices, ServiceHealth
 from coordd.server.requests import client_handler
 from coordd.server.rpc.replies import Waiter
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.remote import RemoteQuery
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.remote import RemoteQuery
+from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.unit.agent.dns.prepared import READ_ALL
 from tests.unit.agent.support.cluster import UnitCluster

@@ -8,8 +8,8 @@ import pytest
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import DeletePreparedQuery, FindPreparedQuery, PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ListServices, ServiceHealth
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from coordd_agent.views.table import Subscriptions
 from tests.support.waiting import eventually
 from tests.unit.agent.dns.prepared import READ_ALL, over_dns, over_http
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash

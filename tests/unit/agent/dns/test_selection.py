@@ -19,12 +19,12 @@ from coordd.messages.query import Health, ServiceHealth
 from coordd.services.query_selection import select_instances
 from coordd.settings.config import build
 from coordd_agent.catalog.locality import Location
-from coordd_agent.cluster.prepared_queries import instances_query, ttl_seconds
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Views
 from coordd_agent.settings import DnsSettings
+from coordd_agent.views.prepared_queries import instances_query, ttl_seconds
 from tests.support.dns_catalog import HandmadeCatalog, large, node
 from tests.support.state.harness import StateHarness
 from tests.unit.agent.dns.client import DnsClient, strings

@@ -17,9 +17,9 @@ from coordd.access.builtin import JOIN
 from coordd.messages.acl import AclSetToken
 from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from coordd_agent.cluster.cache import Cache
-from coordd_agent.cluster.disk_cache import FILE
 from coordd_agent.settings import CacheSettings, DnsSettings
+from coordd_agent.views.disk_cache import FILE
+from coordd_agent.views.dns_pins import Cache
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.seeds import seeds
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash

@@ -8,7 +8,6 @@ from coordd.errors import CoorddError
 from coordd.messages.client import Read
 from coordd.messages.keyspace import KvRead, SetHistory
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.gateway import JsonGateway
@@ -17,8 +16,9 @@ from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
-from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.views.replicas import Replicas
+from coordd_agent.views.table import Subscriptions
 from tests.unit.agent.support.cluster import UnitCluster
 
 _METHODS = {method.name.partition("/")[2]: method for method in METHODS} | {method.name: method for method in METHODS}

@@ -19,15 +19,15 @@ from coordd.errors import NoLeaderError
 from coordd.messages.client import ReplyBody, Request, Written
 from coordd.messages.command import AclPutPolicy, AclPutToken, Done
 from coordd.messages.keyspace import KvOutcome
-from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd import health, kv, watch
 from coordd_agent.etcd.connection import grpc, http2, wire
 from coordd_agent.etcd.errors import CANCELLED
 from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.rate_limit import RateLimiter
-from coordd_agent.internal_errors import INTERNAL_ERRORS
-from coordd_agent.keys import replicas
 from coordd_agent.requests import dispatch
+from coordd_agent.runtime.eager_task import EagerTask
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
+from coordd_agent.views import replicas
 from tests.support.seeds import seeds
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import enable_auth

@@ -14,7 +14,7 @@ from coordd.messages.stream import Delta
 from coordd_agent.etcd import event_buffers
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.pages import Page
-from coordd_agent.keys import feeds
+from coordd_agent.views import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.watch_client import WatchStream
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, refuse_feeds

@@ -8,7 +8,7 @@ from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.keyspace import SetHistory
 from coordd.state.limits import Limits
 from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
-from coordd_agent.limits import REFUSALS
+from coordd_agent.runtime.limits import REFUSALS
 from tests.support.state.ranges import put_all
 from tests.unit.agent.etcd.served import EtcdApi
 

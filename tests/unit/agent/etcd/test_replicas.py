@@ -17,7 +17,7 @@ from coordd.messages.query import KvGet, KvList, Query
 from coordd.state import pages
 from coordd_agent.etcd import replica_reads
 from coordd_agent.etcd.errors import EtcdError
-from coordd_agent.keys import replicas
+from coordd_agent.views import replicas
 from tests.support.seeds import seeds
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, refuse_feeds

@@ -10,7 +10,7 @@ from coordd.messages.client import Read
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import ListKvEvents
 from coordd_agent.etcd import watch
-from coordd_agent.keys import feeds
+from coordd_agent.views import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import WatchStream, before_reads, put, require_stale

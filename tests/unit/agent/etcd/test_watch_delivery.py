@@ -15,7 +15,7 @@ from coordd_agent.etcd import event_buffers, watch, watch_delivery
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
 from coordd_agent.etcd.protocol import value_of
-from coordd_agent.keys import pacer
+from coordd_agent.runtime import pacer
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.watch_client import WATCH, WatchStream, put
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds

@@ -11,7 +11,8 @@ from coordd.messages.command import KvPut
 from coordd_agent.etcd import event_buffers, watch
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.event_buffers import EventReader
-from coordd_agent.keys import feeds, pacer
+from coordd_agent.runtime import pacer
+from coordd_agent.views import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import WatchStream

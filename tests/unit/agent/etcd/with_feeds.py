@@ -4,7 +4,7 @@ from coordd.errors import DeniedError
 from coordd.messages.client import Read, ReplyBody, Request, Subscribe
 from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.stream import Delta
-from coordd_agent.keys.replicas import Replicas
+from coordd_agent.views.replicas import Replicas
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 

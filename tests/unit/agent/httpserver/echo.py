@@ -5,10 +5,10 @@ import contextlib
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer
+from coordd_agent.runtime.future import Future
 from coordd_agent.settings import HttpSettings
 
 LIMIT = 1000

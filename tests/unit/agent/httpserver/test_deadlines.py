@@ -13,7 +13,7 @@ import uvloop
 
 from coordd_agent.httpserver import server as server_module
 from coordd_agent.httpserver.server import HttpServer
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import HttpSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.httpserver.echo import Echo, serving

@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.grpc import Calls
 from coordd_agent.etcd.connection.http2 import PREFACE, Http2
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.etcd.method import Method
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from tests.unit.agent.etcd.grpc_client import TEST_METHODS, EchoGateway, NoAuthorizers
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)

@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.stream import STREAM_WINDOW, frame
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.reply import Reply
-from coordd_agent.limits import REFUSALS
+from coordd_agent.runtime.limits import REFUSALS
 from tests.unit.agent.etcd.grpc_client import framed
 from tests.unit.agent.limits.link import (
     DATA,

@@ -16,7 +16,7 @@ from coordd_agent.httpserver.protocol import BodyMemory, Connection
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import for_etcd
-from coordd_agent.limits import REFUSALS
+from coordd_agent.runtime.limits import REFUSALS
 from coordd_agent.settings import HttpSettings
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for

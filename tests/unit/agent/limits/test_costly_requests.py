@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import pytest
 
-from coordd_agent.cluster import subscriptions
 from coordd_agent.consul.services.plans import KEPT_S
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
+from coordd_agent.views import table as view_table
 from tests.support.costly.requests import EXPRESSIONS, TARGETS, Inputs, Target
 from tests.support.costs import Cost, measured, memory_cap
 from tests.support.seeds import seeded_rng
@@ -90,7 +90,7 @@ def results() -> Iterator[list[Result]]:
 @pytest.fixture(autouse=True)
 def few_unused_views(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a few requests fill the cache of views."""
-    monkeypatch.setattr(subscriptions, "MAX_UNUSED", 2)
+    monkeypatch.setattr(view_table, "MAX_UNUSED", 2)
 
 
 def sample(target: Target, *, is_thorough: bool) -> Inputs:

@@ -11,10 +11,10 @@ import pytest
 from coordd.messages.client import Read, RenewSession, Subscribe
 from coordd.messages.command import Register, Step
 from coordd.messages.query import ReadTransaction
-from coordd_agent.cluster import subscriptions
 from coordd_agent.etcd import caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.httpserver import server
+from coordd_agent.views import table as view_table
 from tests.support.costly.requests import Frame, Grpc, Http, length_delimited
 from tests.support.costs import measured, memory_cap
 from tests.unit.agent.limits.probe import OPERATOR, TENANT, Probe, head, probe, upload
@@ -86,7 +86,7 @@ async def test_upload_in_tiny_chunks_takes_what_it_is_charged() -> None:
 
 
 async def test_unused_views_are_bounded_by_the_memory_of_their_queries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions, "MAX_UNUSED", 64)  # 1 MiB
+    monkeypatch.setattr(view_table, "MAX_UNUSED", 64)  # 1 MiB
     async with probe() as agent:
         for number in range(64):
             url = f"/v1/health/service/{number}{'a' * 2000}%F0%9F%98%80?cached"

@@ -16,11 +16,11 @@ from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
 from coordd.quotas import OF_CONNECTION, OverShareError
 from coordd.server import gateway
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster import subscriptions as subscriptions_module
-from coordd_agent.cluster.subscriptions import Subscriptions
-from coordd_agent.limits import REFUSALS
 from coordd_agent.requests import datacenters, dispatch
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.runtime.limits import REFUSALS
+from coordd_agent.views import table
+from coordd_agent.views.table import Subscriptions
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
@@ -120,7 +120,7 @@ async def test_first_request_of_a_valid_token_passes_a_flood(way: str) -> None:
 
 
 async def test_first_blocking_read_of_a_valid_token_passes_a_flood(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions_module, "MAX_FOR_CALLERS", 16)
+    monkeypatch.setattr(table, "MAX_FOR_CALLERS", 16)
     async with started() as agent:
         agent.cluster.state.done(AclConfigure(default="allow"))
         index = agent.cluster.state.index
@@ -189,7 +189,7 @@ async def test_queued_flood_does_not_delay_a_valid_token(monkeypatch: pytest.Mon
 async def test_invented_names_do_not_evict_cached_results(
     monkeypatch: pytest.MonkeyPatch, acl: bool, token: str, flooder: str
 ) -> None:
-    monkeypatch.setattr(subscriptions_module, "MAX_UNUSED", 16)
+    monkeypatch.setattr(table, "MAX_UNUSED", 16)
     async with started(acl=acl) as agent:
         agent.cluster.state.done(Register("h1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
         await agent.requests.cached(ServiceHealth("web"), token, 9)
@@ -200,7 +200,7 @@ async def test_invented_names_do_not_evict_cached_results(
 
 
 async def test_unused_result_that_grows_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions_module, "MAX_UNUSED", 16)
+    monkeypatch.setattr(table, "MAX_UNUSED", 16)
     async with started(acl=False) as agent:
         await agent.cluster.apply(KvPut("k", b"1"))
         await agent.requests.cached(KvGet("k"), "", 9)
@@ -215,14 +215,14 @@ async def test_blocking_reads_keep_no_values() -> None:
 
 
 def test_remote_quotas_fit_the_share_at_the_server() -> None:
-    assert OF_CONNECTION.part * gateway.MAX_WAITING > subscriptions_module.MAX_REMOTE
+    assert OF_CONNECTION.part * gateway.MAX_WAITING > table.MAX_REMOTE
     assert OF_CONNECTION.part * gateway.MAX_REQUESTS >= dispatch.MAX_REMOTE_REQUESTS
 
 
 async def test_one_token_gets_three_quarters_of_the_remote_waits(
     start_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriptions_module, "MAX_REMOTE", 16)
+    monkeypatch.setattr(table, "MAX_REMOTE", 16)
     consul = ConsulApi(await start_cluster())
     remote = Gateway(consul.cluster).remotes["dc2"] = await start_cluster()
     await remote.enable_acls()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordd_agent.limits import LOG_INTERVAL_S, Refusals
 from coordd_agent.metrics.exposition import exposition
+from coordd_agent.runtime.limits import LOG_INTERVAL_S, Refusals
 from tests.unit.agent.consul.prometheus import samples
 
 

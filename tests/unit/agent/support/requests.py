@@ -3,8 +3,8 @@
 from typing import Any, cast
 
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.requests.dispatch import Requests
+from coordd_agent.views.table import Subscriptions
 from tests.unit.agent.support.cluster import UnitCluster
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.server.requests.api import Api
 from coordd_agent.etcd.connection import wire
-from coordd_agent.keys import feeds
+from coordd_agent.views import feeds
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.grpc import Call
 

@@ -21,10 +21,10 @@ from coordd.messages.client import Read, ReplyBody, SeenView, View
 from coordd.messages.command import AclDeleteToken, KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs, Query
 from coordd.processes.audit_file import AuditSettings
-from coordd_agent.cluster import subscriptions
-from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.settings import HttpSettings
+from coordd_agent.views import table as view_table
+from coordd_agent.views.shared_reads import SharedReads
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.waiting import eventually
@@ -282,7 +282,7 @@ async def test_outdated_view_of_another_cluster_is_not_sent(cluster: SimulatedCl
 async def test_large_results_beyond_the_limit_are_not_kept_in_the_agent(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriptions, "MAX_BORROWED_BYTES", 250_000, raising=False)
+    monkeypatch.setattr(view_table, "MAX_BORROWED_BYTES", 250_000, raising=False)
     await put(cluster, "large/1", bytes(100_000))
     host = await cluster.start_agent()
     assert host.agent is not None

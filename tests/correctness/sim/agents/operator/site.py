@@ -14,7 +14,7 @@ from typing import Any, TextIO
 from coordd.settings.environment import AGENT, load_settings
 from coordd.settings.formats import JOIN_PORT, split_seed
 from coordd.transport.security import ClusterSecret
-from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings
 from tests.correctness.sim.agents import http
 from tests.correctness.sim.agents.host import SimulatedHost

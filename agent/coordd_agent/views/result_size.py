@@ -8,7 +8,7 @@ import msgspec
 
 from coordd.messages.keyspace import Deleted, OperationResult, PutDone, Range, TxnResult
 from coordd.messages.query import Keys, KvPair, KvPairs, Transacted
-from coordd_agent.cluster.subscriptions import encoded_size
+from coordd_agent.views.table import encoded_size
 
 PAIR_BYTES = 128
 """The cost of a key, apart from its name and value."""

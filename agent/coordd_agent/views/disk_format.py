@@ -30,9 +30,9 @@ from coordd.messages.query import (
     TokenRules,
 )
 from coordd.messages.shapes import Wire
-from coordd_agent.cluster.cache import CachedView
-from coordd_agent.cluster.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery, RemoteSelection
-from coordd_agent.cluster.subscriptions import is_empty
+from coordd_agent.views.dns_pins import CachedView
+from coordd_agent.views.remote import NO_PATH, AnyQuery, JoinedNames, JoinedServers, RemoteQuery, RemoteSelection
+from coordd_agent.views.table import is_empty
 
 UNKNOWN_AGE_S = 8 * 86_400.0
 """The time that counts as elapsed if no clock can measure it. It exceeds every `max_stale_ms`."""

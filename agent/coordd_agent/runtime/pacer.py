@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
-from coordd_agent.future import Future
+from coordd_agent.runtime.future import Future
 
 SLICE = 128
 """Wake-ups per loop iteration. A watch needs up to 0.1 ms of CPU time to send an event."""

@@ -66,7 +66,10 @@ from coordd.quotas import Held
 from coordd.types import Index, is_skipped
 from coordd_agent.access.authorizers import HELD_S, Authorizers
 from coordd_agent.access.quotas import TokenQuota
-from coordd_agent.cluster.remote import (
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.runtime.future import StartTask
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.views.remote import (
     AnyQuery,
     ForwardedFreshness,
     JoinedNames,
@@ -76,9 +79,6 @@ from coordd_agent.cluster.remote import (
     has_left,
     poll,
 )
-from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.future import StartTask
-from coordd_agent.internal_errors import to_client_error
 
 LINGER_S, KEPT_S = 5.0, 600.0
 """How long a subscription is kept after its last use, and how long if it has answered `latest`."""

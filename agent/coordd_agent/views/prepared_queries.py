@@ -13,8 +13,8 @@ from coordd.messages.coordinate import Coordinate, Coordinates, ListCoordinates
 from coordd.messages.durations import parse_duration
 from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import ServiceHealth
-from coordd_agent.cluster.remote import WAIT_S, RemoteQuery, RemoteSelection
 from coordd_agent.settings import MAX_TTL_S
+from coordd_agent.views.remote import WAIT_S, RemoteQuery, RemoteSelection
 
 _T = TypeVar("_T")
 

@@ -17,7 +17,7 @@ from asyncio.tasks import _enter_task, _leave_task  # documented in "Extending a
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, cast
 
-from coordd_agent.internal_errors import to_client_error
+from coordd_agent.runtime.internal_errors import to_client_error
 
 running: "EagerTask | None" = None
 """The eager task that is executing a step."""

@@ -53,8 +53,9 @@ from coordd.messages.query import Health, ListCoordinates, NodeCatalog, QueryRes
 from coordd.services.query_selection import select_instances
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S
-from coordd_agent.cluster.prepared_queries import instances_query, remote_instances_query
-from coordd_agent.cluster.remote import (
+from coordd_agent.settings import CacheSettings
+from coordd_agent.views.prepared_queries import instances_query, remote_instances_query
+from coordd_agent.views.remote import (
     NO_PATH,
     POLL_S,
     AnyQuery,
@@ -65,8 +66,7 @@ from coordd_agent.cluster.remote import (
     has_left,
     lacks_known_names,
 )
-from coordd_agent.cluster.subscriptions import KEPT_S, SharedView, Subscriptions, encoded_size, is_empty
-from coordd_agent.settings import CacheSettings
+from coordd_agent.views.table import KEPT_S, SharedView, Subscriptions, encoded_size, is_empty
 
 log = logging.getLogger(__name__)
 

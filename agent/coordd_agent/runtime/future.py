@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar, cast
 
-from coordd_agent import eager_task
-from coordd_agent.internal_errors import to_client_error
+from coordd_agent.runtime import eager_task
+from coordd_agent.runtime.internal_errors import to_client_error
 
 T = TypeVar("T")
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]

@@ -27,10 +27,10 @@ from coordd.messages.query import QueryResult
 from coordd.messages.reasons import reply_of
 from coordd.messages.stream import Delta, has_deltas
 from coordd.quotas import Share
-from coordd_agent.cluster.subscriptions import Subscriptions
-from coordd_agent.future import StartTask
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.limits import LoggedQuota
+from coordd_agent.runtime.future import StartTask
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.runtime.limits import LoggedQuota
+from coordd_agent.views.table import Subscriptions
 
 MAX_SUBSCRIPTIONS = 1024
 """Limit for all programs together."""

@@ -3,7 +3,7 @@
 A read that is sent after a request arrived is a correct response to it at any consistency level,
 because it reflects every earlier acknowledged write. So while a read is in flight, later callers
 share the next one. If 100 clients query the same service at once, the servers get only a few reads.
-Linearizable reads of keys are answered from a replica if there is one (`keys/replicas.py`).
+Linearizable reads of keys are answered from a replica if there is one (`views/replicas.py`).
 """
 
 import asyncio
@@ -19,11 +19,11 @@ from coordd.client.procedures.pages import Pages
 from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import KvList, Query
-from coordd_agent.cluster.subscriptions import encoded_size
 from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.future import Future
-from coordd_agent.internal_errors import to_client_error
-from coordd_agent.keys.replicas import Replicas
+from coordd_agent.runtime.future import Future
+from coordd_agent.runtime.internal_errors import to_client_error
+from coordd_agent.views.replicas import Replicas
+from coordd_agent.views.table import encoded_size
 
 COALESCE_WAIT_S = 0.001
 """How long a read waits for the previous one before it is sent anyway. On a busy machine, most of

@@ -44,7 +44,7 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KeyChange, KeyDelta, L
 from coordd.messages.stream import Delta
 from coordd.types import Index
 from coordd_agent.cluster_client import StreamClient
-from coordd_agent.future import Future
+from coordd_agent.runtime.future import Future
 
 log = logging.getLogger(__name__)
 

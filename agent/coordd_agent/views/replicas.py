@@ -26,8 +26,8 @@ from coordd.messages.keyspace import KeyChange, KvPair
 from coordd.messages.query import Keys, KvGet, KvList, KvPairs, Query
 from coordd.types import Index
 from coordd_agent.cluster_client import StreamClient
-from coordd_agent.future import Future
-from coordd_agent.keys.feeds import Feed, Feeds, KeyRange, Refusals
+from coordd_agent.runtime.future import Future
+from coordd_agent.views.feeds import Feed, Feeds, KeyRange, Refusals
 
 MAX_BYTES, MAX_REPLICA_BYTES = 64 << 20, 32 << 20
 """Memory for all replicas, and for one."""

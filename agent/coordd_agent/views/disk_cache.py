@@ -31,12 +31,12 @@ from coordd.errors import StorageError
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import ServiceHealth, TokenRules
 from coordd_agent.access.authorizers import Authorizers
-from coordd_agent.cluster.cache import Cache, CachedView
-from coordd_agent.cluster.disk_format import Ages, Content, Moment, Stamp, decode_views, encode, for_dns
-from coordd_agent.cluster.federation import Federation
-from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
-from coordd_agent.cluster.subscriptions import is_empty
 from coordd_agent.services.store import read_small, write_durably
+from coordd_agent.views.disk_format import Ages, Content, Moment, Stamp, decode_views, encode, for_dns
+from coordd_agent.views.dns_pins import Cache, CachedView
+from coordd_agent.views.federation import Federation
+from coordd_agent.views.remote import AnyQuery, RemoteQuery
+from coordd_agent.views.table import is_empty
 
 log = logging.getLogger(__name__)
 

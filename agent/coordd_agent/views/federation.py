@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 from coordd.errors import CoorddError
 from coordd.messages.client import HeartbeatAck
-from coordd_agent.cluster.remote import confirmed_names
 from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.views.remote import confirmed_names
 
 _FIRST_POLL_S, _POLL_S = 3.0, 30.0
 _STARTUP_S = 0.5

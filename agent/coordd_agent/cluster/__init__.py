@@ -1,1 +1,0 @@
-"""Reads from the servers, and the views that cache their results."""
