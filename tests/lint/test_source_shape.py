@@ -204,7 +204,7 @@ FORBIDDEN: dict[str, list[Import]] = {
     ],
     "client-sans-io": [
         Import(planted(f"client.{package}"), imported)
-        for package in ("protocol", "procedures", "recipes")
+        for package in ("protocol", "recipes")
         for imported in (planted("client.connections"), planted("client._async"), "asyncio")
     ],
     "messages": [

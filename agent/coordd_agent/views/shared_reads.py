@@ -15,7 +15,7 @@ import msgspec
 
 from coordd import limits
 from coordd.client import request_types
-from coordd.client.procedures.pages import Pages
+from coordd.client.recipes.pages import Pages
 from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import KvList, Query

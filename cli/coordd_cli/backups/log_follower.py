@@ -15,7 +15,7 @@ from pathlib import Path
 from coordd.backups.archive_file import meta_of
 from coordd.backups.log_file import BackupLog, Start, log_of
 from coordd.backups.with_groups import missing_groups
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists

@@ -43,7 +43,7 @@ def optional_read(
     if call.render.json and not even_for_json:
         return None
     from coordd.client import request_types
-    from coordd.client.procedures.pages import Pages
+    from coordd.client.recipes.pages import Pages
 
     consistency = cast(Consistency, call.settings.consistency)
     pages, deadline = Pages(query, consistency), time.monotonic() + READ_TIMEOUT_S

@@ -18,9 +18,9 @@ from types import MappingProxyType
 from typing import Self, TypeVar
 
 from coordd.client import request_types, settings
+from coordd.client._async.api import AsyncRequests
 from coordd.client._async.cleanup import drain
 from coordd.client._async.renewer import AsyncRenewer
-from coordd.client._async.requests import AsyncRequests
 from coordd.client.arguments import as_label
 from coordd.client.connections import forks
 from coordd.client.connections.links import AllLinks, Connector

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Protocol, Self, TypeVar
 
-from coordd.client._sync.requests import Requests
+from coordd.client._sync.api import Requests
 from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError

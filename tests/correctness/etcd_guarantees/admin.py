@@ -10,7 +10,7 @@ from contextlib import suppress
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import AsyncClient, request_types
 from coordd.client._async.run import follow_async
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages.archive import ArchiveInfo
 from coordd.messages.client import Info, InfoRequest, Written

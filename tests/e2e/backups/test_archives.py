@@ -7,7 +7,7 @@ import pytest
 
 from coordd.backups.archive_file import Archive, ArchiveWriter, read
 from coordd.client import Client
-from coordd.client.procedures.archives import restore, save
+from coordd.client.recipes.archives import restore, save
 from coordd.errors import NotFoundError
 from coordd.messages.archive import ArchiveInfo
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, get_value

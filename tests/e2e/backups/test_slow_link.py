@@ -11,7 +11,7 @@ import pytest
 from coordd.backups import with_groups
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import Client, request_types
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.client.request_types import ClientRequest
 from coordd.messages.client import Read
 from coordd.messages.groups import GroupInfo

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordd.client import Client
 from coordd.client._sync.run import follow
-from coordd.client.procedures.deletion import delete_tree
+from coordd.client.recipes.deletion import delete_tree
 from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, NoLeaderError
 from coordd.messages.client import Read, Write

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
 from coordd.server.requests import client_handler

@@ -3,7 +3,7 @@
 import pytest
 
 from coordd.client import request_types
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.messages.archive import FollowLog, RestoreRows, SaveRequest
 from coordd.messages.client import Body
 from coordd.messages.command import KvPut

@@ -31,8 +31,8 @@ from coordd.client import (
     run_once,
     transactions,
 )
-from coordd.client._async.requests import AsyncRequests
-from coordd.client._sync.requests import Requests
+from coordd.client._async.api import AsyncRequests
+from coordd.client._sync.api import Requests
 from coordd.client.connecting import connect, connect_async
 from coordd.client.http_client import HttpClient, Tls
 from coordd.client.request_types import ClientRequest

@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordd.client.procedures.changes import Following
 from coordd.client.protocol.routing import INDEXES
+from coordd.client.recipes.changes import Following
 from coordd.errors import CompactedError
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair

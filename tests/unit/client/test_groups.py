@@ -14,13 +14,13 @@ import uvloop
 
 from coordd.client import Client, request_types
 from coordd.client.aio import AsyncClient
-from coordd.client.procedures.pages import Pages
 from coordd.client.protocol import groups
 from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
 from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, KeyRouter
 from coordd.client.protocol.subscriptions import Subscription
+from coordd.client.recipes.pages import Pages
 from coordd.errors import (
     ConflictError,
     CoorddError,

@@ -11,9 +11,9 @@ import pytest
 
 from coordd.client import AsyncHttpClient, Client, HttpClient, WantedLock, request_types
 from coordd.client.aio import AsyncClient
-from coordd.client.procedures.steps import Steps
 from coordd.client.recipes import lock_steps, locks, renewals
 from coordd.client.recipes.locks import Guard, Hold, LockSettings, Phase, new_hold
+from coordd.client.recipes.steps import Steps
 from coordd.errors import (
     ConflictError,
     CoorddError,

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from coordd.client.procedures.pages import Pages
+from coordd.client.recipes.pages import Pages
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.query import Checks, Keys, KvList, KvPair, KvPairs, ListChecks, ListNodes, Nodes, QueryResult

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.client.procedures.pages import Pages
 from coordd.client.protocol.routing import INDEXES
+from coordd.client.recipes.pages import Pages
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages import command as c
 from coordd.messages import levels

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
-from coordd.client.procedures.pages import Pages
+from coordd.client.recipes.pages import Pages
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages import query as q

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coordd.client import Client, WantedLock, request_types
-from coordd.client.procedures.changes import begin
+from coordd.client.recipes.changes import begin
 from coordd.client.transactions import get, if_key, put
 from coordd.errors import ConflictError, InvalidError, LockLostError, NotFoundError, TimedOutError
 from coordd.messages.command import CreateSession, DestroySession, KvPut, Step

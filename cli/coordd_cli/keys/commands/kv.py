@@ -11,7 +11,7 @@ import msgspec
 import typer
 
 from coordd import limits
-from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
+from coordd.client.recipes.deletion import STEP_TIMEOUT_S, delete_tree
 from coordd.errors import (
     BusyError,
     ConflictError,

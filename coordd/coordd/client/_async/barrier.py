@@ -29,7 +29,7 @@ from functools import partial
 import msgspec
 
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
+from coordd.client._async.api import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_seconds, for_timeout, for_wait, retry
 from coordd.client._async.shell import run_to_completion, sleep
 from coordd.client.arguments import as_count, as_label, as_number, as_str, optional

@@ -19,10 +19,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from coordd.client import request_types
+from coordd.client._async.api import AsyncRequests, timeout_of
 from coordd.client._async.cleanup import clean_up
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.permissions import AsyncAccessMonitor
-from coordd.client._async.requests import AsyncRequests, timeout_of
 from coordd.client._async.retrying import for_timeout, retry
 from coordd.client.background import TaskStatus
 from coordd.client.recipes.reservations import Reservations

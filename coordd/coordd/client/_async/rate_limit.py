@@ -17,9 +17,9 @@ from collections import OrderedDict
 from typing import Self
 
 from coordd.backoff import RetryPolicy
+from coordd.client._async.api import AsyncRequests, as_client
 from coordd.client._async.cleanup import clean_up, is_cancelled
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, sleep, start, wait
 from coordd.client.arguments import as_number, as_str, optional
 from coordd.client.recipes.reservations import Reservations

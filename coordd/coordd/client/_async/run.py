@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from coordd.client.procedures.steps import Steps
+from coordd.client.recipes.steps import Steps
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 

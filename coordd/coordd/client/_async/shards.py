@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Self
 
+from coordd.client._async.api import AsyncRequests, as_client, timeout_of
 from coordd.client._async.cleanup import clean_up
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import Limit, for_timeout, step_policy
 from coordd.client._async.shell import IS_ASYNC, Event, Worker, join, sleep, start, wait
 from coordd.client.arguments import as_count, as_name

@@ -20,7 +20,7 @@ from collections.abc import Callable
 import msgspec
 
 from coordd.client import request_types
-from coordd.client.procedures.steps import Steps
+from coordd.client.recipes.steps import Steps
 from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError
 from coordd.messages.command import Done

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages.client import TransferRequest
 from coordd.messages.command import (

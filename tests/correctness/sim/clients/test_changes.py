@@ -7,7 +7,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from coordd.client.procedures.changes import Changes, Following
+from coordd.client.recipes.changes import Changes, Following
 from coordd.messages.client import PROTOCOL_VERSION, Body, Read, ReadResult, Request, Write, Written
 from coordd.messages.command import Done, encode
 from coordd.messages.keyspace import KvPair, SetHistory

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from coordd.backups import archive_file
 from coordd.backups.with_groups import read_backup
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.messages.command import Command, CreateSession, Failure, KvPut
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import AcquireLocks, ReleaseLocks, WantedLock

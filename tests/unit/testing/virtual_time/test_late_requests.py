@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient
+from coordd.client._async.api import AsyncRequests
 from coordd.client._async.renewer import AsyncRenewer
-from coordd.client._async.requests import AsyncRequests
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     AgentUnreachableError,

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, run_once_async
+from coordd.client._async.api import AsyncRequests
 from coordd.client._async.renewer import AsyncRenewer
-from coordd.client._async.requests import AsyncRequests
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (

@@ -11,7 +11,7 @@ import time
 from typing import TextIO
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages.client import TransferRequest
 from coordd.messages.command import KvPut

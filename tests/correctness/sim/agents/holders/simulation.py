@@ -17,7 +17,7 @@ import io
 from typing import TextIO
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.procedures import archives
+from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages import levels
 from coordd.messages.command import DestroySession

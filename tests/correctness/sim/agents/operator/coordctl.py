@@ -14,7 +14,7 @@ from unittest import mock
 
 import typer
 
-from coordd.client._sync.requests import Requests
+from coordd.client._sync.api import Requests
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import ClientRequest
 from coordd_cli.core.parsing import typer_compat

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from coordd.client.aio import AsyncClient
-from coordd.client.procedures.archives import chunk_request, open_request
+from coordd.client.recipes.archives import chunk_request, open_request
 from coordd.errors import NotFoundError
 from coordd.messages.archive import SaveRequest
 from tests.correctness.sim.agents.cluster import CLIENT_HOST, SimulatedCluster

@@ -14,7 +14,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.client.procedures.steps import Steps
+from coordd.client.recipes.steps import Steps
 from coordd.errors import BusyError, CoorddError, NotFoundError
 from coordd.messages.archive import (
     EMPTY_PORTION,

@@ -34,14 +34,14 @@ from coordd.client.arguments import (
     wrong_type,
 )
 from coordd.client.internals import internals_of
-from coordd.client.procedures.changes import Changes
-from coordd.client.procedures.deletion import STEP_TIMEOUT_S, delete_tree
-from coordd.client.procedures.pages import Pages, hides_later_changes
-from coordd.client.procedures.steps import Steps
-from coordd.client.procedures.transactions import transact
 from coordd.client.recipes import elections
+from coordd.client.recipes.changes import Changes
+from coordd.client.recipes.deletion import STEP_TIMEOUT_S, delete_tree
 from coordd.client.recipes.elections import Leader
 from coordd.client.recipes.locks import LockSettings, require_lock_delay
+from coordd.client.recipes.pages import Pages, hides_later_changes
+from coordd.client.recipes.steps import Steps
+from coordd.client.recipes.transactions import transact
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import DEFAULT_TIMEOUT_S, clock
 from coordd.errors import ConflictError, InvalidError

@@ -20,8 +20,8 @@ must first show that the cluster with the keys responds, or an outage would be r
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.procedures.steps import Steps
 from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, cluster_of
+from coordd.client.recipes.steps import Steps
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, InvalidError
 from coordd.messages.command import Done, KvDeleteTree
 from coordd.messages.groups import Groups, ListGroups

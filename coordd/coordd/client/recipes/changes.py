@@ -11,9 +11,9 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from coordd.client import request_types
-from coordd.client.procedures.steps import Steps
 from coordd.client.protocol.blocking_query import SLOW_WAIT_S
 from coordd.client.protocol.routing import INDEXES, cluster_of
+from coordd.client.recipes.steps import Steps
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CompactedError, DeniedError, FutureRevisionError, HistoryOffError
 from coordd.messages.client import ReadResult

@@ -1,7 +1,7 @@
 """Runs a transaction so that it fails as a single write does: only a condition gives a false result."""
 
 from coordd.client import request_types
-from coordd.client.procedures.steps import Steps
+from coordd.client.recipes.steps import Steps
 from coordd.errors import NoAnswerError
 from coordd.messages.command import Done, Step
 from coordd.messages.query import StepError, Transacted
