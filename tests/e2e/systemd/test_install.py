@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.clients.programs import documented_programs, with_long_timeouts
 from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
-from tests.unit.testing.programs import documented_programs, with_long_timeouts
 
 pytestmark = [
     pytest.mark.needs("mounts", "systemd-nspawn", "ip"),

@@ -1,1 +1,1 @@
-"""Tests of `coordd.testing`, and of the client library against real servers."""
+"""Tests of `coordd.testing`."""

@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 
 from coordd.testing import Cluster
+from tests.e2e.clients.programs import documented_programs, with_long_timeouts
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.testing.programs import documented_programs, with_long_timeouts
-
-pytestmark = pytest.mark.processes
 
 NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(")
 """Marks fragments, and programs that need peers. test_recipes.py and test_ephemeral.py run the latter."""

@@ -16,12 +16,10 @@ from coordd.client import KvGet, blocking, request_types
 from coordd.errors import NoAnswerError, TransportError
 from coordd.testing import Cluster, LocalAgent
 from coordd.transport.clients import Connection
+from tests.e2e.clients import forking_program
+from tests.e2e.clients.forking_program import result
 from tests.support import fork_server
 from tests.support.waiting import TIMEOUT_S, eventually, wait_for
-from tests.unit.testing import forking_program
-from tests.unit.testing.forking_program import result
-
-pytestmark = pytest.mark.processes
 
 KINDS = ["Client", "AsyncClient", "HttpClient", "AsyncHttpClient"]
 REQUESTS_IN_A_CHILD = {

@@ -24,8 +24,6 @@ from tests.support.cluster import get_value
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import coordctl
 
-pytestmark = pytest.mark.processes
-
 TTL = 3600.0
 """Long enough not to expire on a stalled machine."""
 

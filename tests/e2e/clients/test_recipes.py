@@ -15,10 +15,8 @@ import pytest
 from coordd.messages.lock import ForceLockRelease
 from coordd.messages.query import ListLocks, Locks
 from coordd.testing import Cluster
+from tests.e2e.clients.programs import PROGRAM, with_long_timeouts
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.testing.programs import PROGRAM, with_long_timeouts
-
-pytestmark = pytest.mark.processes
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 SHORT_TTL = 12

@@ -18,8 +18,6 @@ from coordd.errors import TimedOutError
 from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S, eventually
 
-pytestmark = pytest.mark.processes
-
 TTL = 3600.0
 
 

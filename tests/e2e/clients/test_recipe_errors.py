@@ -23,8 +23,6 @@ from coordd.messages.query import KvPair
 from coordd.testing import Cluster
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.processes
-
 TTL = 3600.0
 NOTHING = KvPair("", b"", 0, 0, 0, 0, 0)
 

@@ -16,8 +16,6 @@ from coordd.errors import ConflictError
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
 
-pytestmark = pytest.mark.processes
-
 TTL = 3600.0
 KINDS = ["Client", "AsyncClient", "HttpClient", "AsyncHttpClient"]
 

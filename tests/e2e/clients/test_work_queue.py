@@ -8,8 +8,6 @@ from coordd.client import Client, WorkQueue
 from coordd.client.recipes import jobs
 from coordd.errors import InvalidError, NoJobError
 
-pytestmark = pytest.mark.processes
-
 TTL = 3600.0
 AT_ONCE = 0.0
 

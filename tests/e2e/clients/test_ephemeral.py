@@ -15,11 +15,9 @@ from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.messages.local import DeregisterService, SetMaintenance
 from coordd.testing import Cluster
+from tests.e2e.clients.programs import with_long_timeouts
 from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.testing.programs import with_long_timeouts
-
-pytestmark = pytest.mark.processes
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 TTL = 3600.0

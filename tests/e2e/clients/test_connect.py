@@ -47,8 +47,6 @@ from coordd.messages.local import SetMaintenance
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
 
-pytestmark = pytest.mark.processes
-
 HttpKind = type[HttpClient] | type[AsyncHttpClient]
 
 DENIED = """

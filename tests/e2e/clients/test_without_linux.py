@@ -10,8 +10,6 @@ import pytest
 from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S
 
-pytestmark = pytest.mark.processes
-
 LIKE_MACOS = """
 import os, re, select, selectors, signal, socket, sys, sysconfig, time
 for module, names in {

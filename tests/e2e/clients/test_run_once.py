@@ -9,8 +9,6 @@ from coordd.messages.query import KvPair
 from coordd.testing import Cluster
 from tests.unit.cli.small_cluster import coordctl
 
-pytestmark = pytest.mark.processes
-
 
 def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> None:
     done = []

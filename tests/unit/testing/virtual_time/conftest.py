@@ -1,3 +1,0 @@
-"""Fixtures of the simulated cluster."""
-
-from tests.unit.agent.support.fixtures import *  # noqa: F403
