@@ -20,6 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+from features import features_of
 from jobs import CONDA_FORGE, EXTENDED, HOST, JOBS, STATIC, Job, setup
 
 ROOT = Path(__file__).parents[1]
@@ -158,8 +159,13 @@ def summarize(results: Sequence[Result], logs: Path) -> int:
 def select(names: Collection[str], changed: Collection[str] = ()) -> list[Job]:
     """Return the jobs with these names or stages, and those that cover these paths, in the table's order."""
     paths = [path for path in changed if Path(path).name != "DESIGN.md"]  # only the gate's lint tests read these files
+    features = {feature for path in paths for feature in features_of(path)}
     return [
-        job for job in JOBS if {job.name, job.stage} & {*names} or any(path.startswith(job.paths) for path in paths)
+        job
+        for job in JOBS
+        if {job.name, job.stage} & {*names}
+        or features & {*job.features.split()}
+        or any(path.startswith(job.paths) for path in paths)
     ]
 
 

@@ -25,6 +25,7 @@ from tests.support.runner.selection import is_quick, markers_of_path, markers_of
 from tests.support.waiting import wait_for
 
 with mock.patch.object(sys, "path", [str(ROOT / ".ci"), *sys.path]):
+    features: ModuleType = importlib.import_module("features")
     jobs: ModuleType = importlib.import_module("jobs")
     runner: ModuleType = importlib.import_module("runner")
 
@@ -181,6 +182,37 @@ def test_paths_of_the_jobs_exist() -> None:
     assert [path for job in jobs.JOBS for path in job.paths if not (ROOT / path).exists()] == []
 
 
+@functools.cache
+def source_files() -> list[str]:
+    """Return the files of the programs, without the `__init__.py` of packages that hold all features."""
+    files = (file for directory in features.SOURCE for file in (ROOT / directory).rglob("*") if file.is_file())
+    paths = (str(file.relative_to(ROOT)) for file in files if file.suffix not in (".md", ".pyc", ".typed"))
+    return [path for path in paths if not re.fullmatch(r"\w+/\w+(/server)?/__init__\.py", path)]
+
+
+def test_each_source_file_has_a_feature() -> None:
+    assert [path for path in source_files() if not features.features_of(path)] == [], "add it to .ci/features.py"
+    assert not features.features_of("agent/coordd_agent/planted.py")
+
+
+def test_each_name_in_the_table_of_features_occurs_in_the_source() -> None:
+    modules = "".join(f"/{Path(path).with_suffix('')}/\n" for path in source_files())
+    assert [name for name in " ".join(features.FEATURES.values()).split() if f"/{name}/" not in modules] == []
+
+
+def test_jobs_cover_the_source_by_features_alone() -> None:
+    special = [job for job in jobs.JOBS if job.name != "released-manual"]
+    assert {feature for job in special for feature in job.features.split()} == features.FEATURES.keys()
+    assert [job.name for job in jobs.JOBS if any(path.startswith(job.paths) for path in source_files())] == []
+
+
+@pytest.mark.parametrize(
+    "file", ["server/requests/two_phase/commit.py", "state/groups.py", "client/protocol/groups.py"]
+)
+def test_feature_selects_its_jobs_in_every_layer(file: str) -> None:
+    assert {job.name for job in runner.select([], [f"coordd/coordd/{file}"])} >= {"groups", "transfers"}
+
+
 def test_changed_paths_select_their_extended_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def selected(*arguments: str) -> set[str]:
         return {job.name for job in runner.parse(["--changed", "HEAD", *arguments])[0]}
@@ -201,7 +233,7 @@ def test_changed_paths_select_their_extended_jobs(tmp_path: Path, monkeypatch: p
     assert selected() == {"release"}
     (tmp_path / "agent/coordd_agent/ui").mkdir(parents=True)
     (tmp_path / "agent/coordd_agent/ui/new.js").touch()
-    assert selected("lint") == {"lint", "release", "released-manual", "ui"}
+    assert selected("lint") == {"lint", "logins", "release", "released-manual", "ui"}
     with pytest.raises(SystemExit, match="2"):
         runner.parse(["--changed", "nothing"])
 
