@@ -62,24 +62,24 @@ def import_state(run: Run, read_consul_token: Callable[[], str], *, drops_auth_m
         if stage == "final":
             run.say("The migration is final, so nothing is imported again.")
         else:
-            if is_killed and not record.other_servers and not run.dry_run:  # its settings may exist only while it runs
+            is_copied = stage == "copied"
+            is_interrupted = is_killed or (is_copied and not consul_host.is_running(record.process.unit))
+            # A single server may have taken writes since the comparison, and its settings may exist only while it runs.
+            if is_interrupted and not record.other_servers and not run.dry_run:
                 consul_host.start(run, consul_host.remembered(record))
             consul = consul_host.read_consul(prepare.current_process(record), skips_missing=is_killed)
             target = cluster.settings_for(ticket, token, FOR_DAEMONS_S)
             job = _Import(run, record, consul, read_consul_token(), link, target)
-            _import(job, is_copied=stage == "copied", is_killed=is_killed, drops_auth_methods=drops_auth_methods)
+            _import(job, is_copied=is_copied, is_interrupted=is_interrupted, drops_auth_methods=drops_auth_methods)
     run.result["finished"] = stage == "final" or not run.dry_run
 
 
-def _import(job: _Import, *, is_copied: bool, is_killed: bool, drops_auth_methods: bool) -> None:
+def _import(job: _Import, *, is_copied: bool, is_interrupted: bool, drops_auth_methods: bool) -> None:
     run, unit = job.run, job.consul.process.unit
     is_switching = is_copied and not _all_answer(job.record.other_servers)
-    is_interrupted = is_killed or (is_copied and not consul_host.is_running(unit))
     if run.dry_run and (is_switching or is_interrupted):
         run.say("The state is copied, and the switch has begun. This command would continue it.")
         return
-    if is_interrupted and not job.record.other_servers:  # a single server may have taken writes since the comparison
-        consul_host.start(run, job.consul)
     if not is_switching:
         if (record := _check_and_copy(job, drops_auth_methods)) is None:
             return

@@ -29,8 +29,9 @@ from coordd_cli.core.layout import AGENT, ETC, HEADER, SERVER, SERVICES, USER, D
 from coordd_cli.core.render import listed
 from coordd_cli.host.validate import run_as, validate_file
 from coordd_cli.setup import behaviour, cluster, consul_host, host, migration, plan, scripts
+from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage
+from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage, Summary
 from coordd_cli.setup.plan import Plan
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.states import START_AGAIN, Action, Command, decide
@@ -38,14 +39,6 @@ from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
 
 _FIRST_FREE_PORT = 1024
 _FOLLOWS = "# The exception is a migration: until the switch, this file follows Consul's unless you edit it."
-
-
-class Summary(msgspec.Struct, frozen=True):
-    """The output of `coordd-agent --import-consul-records`."""
-
-    services: list[str]
-    checks: list[str]
-    errors: list[str]
 
 
 class FileChanges(NamedTuple):
@@ -202,8 +195,9 @@ def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, 
     with _staged(changes) as staged:
         errors, notes, summary = _validated(staged, records)
         agent = consul.converted.agent if errors else read_toml(staged / AGENT.config.name)
-        files = _used_files(consul, agent, definitions)
-        refused, warnings = _losses(run, record, consul, agent, files, is_new=is_new)
+        observed = consul_host.observe(run, consul)
+        files = _used_files(consul, observed, agent, definitions)
+        refused, warnings = _losses(run, record, consul, observed, agent, files, is_new=is_new)
         problems += [*errors, *refused]
         if asks_consul and summary:
             problems += _asked(run, record, consul, summary, warnings, is_new=is_new)
@@ -250,22 +244,26 @@ def refresh(run: Run, record: Record, *, only_warns: bool) -> Record:
     return write(run, preparation)
 
 
-def _used_files(consul: Consul, agent: Mapping[str, Any], definitions: Sequence[Definitions]) -> list[Path]:
+def _used_files(
+    consul: Consul, observed: Observed, agent: Mapping[str, Any], definitions: Sequence[Definitions]
+) -> list[Path]:
     """Return the certificates that the agent will use, and its scripts in Consul's directories."""
-    places = [
-        consul.data_dir,
-        *consul_host.config_paths(consul.process),
-        *consul_host.runtime_paths(consul.process.unit),
-    ]
+    places = [consul.data_dir, *consul_host.config_paths(consul.process), *observed.runtime_paths]
     programs = {Path(name) for each in definitions for instance in each.instances() for name in instance.programs}
     return [*behaviour.used_files(agent), *sorted(path for path in programs if any(map(path.is_relative_to, places)))]
 
 
 def _losses(
-    run: Run, record: Record, consul: Consul, agent: Mapping[str, Any], files: Sequence[Path], *, is_new: bool
+    run: Run,
+    record: Record,
+    consul: Consul,
+    observed: Observed,
+    agent: Mapping[str, Any],
+    files: Sequence[Path],
+    *,
+    is_new: bool,
 ) -> tuple[list[str], list[str]]:
     """Return the losses that refuse a host's first preparation, and the others as warnings."""
-    observed = consul_host.observe(run, consul)
     losses = [*behaviour.differences(observed, consul.converted, agent)]
     losses += behaviour.vanishing([consul.data_dir, *files], observed.runtime_paths)
     if record.is_first:  # the other hosts have no choice

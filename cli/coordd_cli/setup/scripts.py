@@ -14,6 +14,7 @@ from coordd_cli.core import progress
 from coordd_cli.core.layout import AGENT, File
 from coordd_cli.core.render import listed
 from coordd_cli.setup import host
+from coordd_cli.setup.migration import Summary
 
 TOTAL_S = 60.0
 _START_S = 60.0
@@ -22,11 +23,6 @@ _OF_THE_DAEMON = (
     *("StateDirectory", "LogsDirectory", "RuntimeDirectory"),
 )
 """Prefixes of the unit's settings that are no part of its sandbox, or would change the host."""
-
-
-class _Results(msgspec.Struct, frozen=True):
-    failed_scripts: dict[str, str]
-    unfinished_scripts: list[str]
 
 
 def sandbox(settings: Iterable[tuple[str, str]]) -> list[str]:
@@ -46,15 +42,15 @@ def try_scripts(staged: Path, records: Mapping[str, Any], skipped: Collection[st
     try:
         with progress.phase("running the script checks"):
             host.run_once([*program(AGENT.name), *options], properties)
-        results = msgspec.json.decode(read_text(output, "JSON"), type=_Results)
+        summary = msgspec.json.decode(read_text(output, "JSON"), type=Summary)
     except (CoorddError, msgspec.MsgspecError) as error:
         yield f"the script checks could not be tried: {read_text(errors, 'text').strip() or error!s:.300}"
         return
-    if failed := [f"{id_}: {text}" for id_, text in sorted(results.failed_scripts.items())]:
+    if failed := [f"{id_}: {text}" for id_, text in sorted(summary.failed_scripts.items())]:
         yield listed(
             f"these script checks fail in the sandbox of {AGENT.name}.service, so their services would leave DNS; see"
             " `Script checks` in reference/consul-migration.md:",
             failed,
         )
-    if results.unfinished_scripts:
-        yield listed(f"these script checks did not finish within {TOTAL_S:g} s in all:", results.unfinished_scripts)
+    if summary.unfinished_scripts:
+        yield listed(f"these script checks did not finish within {TOTAL_S:g} s in all:", summary.unfinished_scripts)

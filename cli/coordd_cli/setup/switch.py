@@ -18,7 +18,7 @@ from coordd.settings.config import read_text
 from coordd.settings.consul_paths import CONSUL_PATHS_FILE, consul_paths_text
 from coordd.settings.formats import split_seed
 from coordd_cli.core import layout, progress
-from coordd_cli.core.layout import AGENT, SERVER, USER, File
+from coordd_cli.core.layout import AGENT, SERVER, USER, Facts, File
 from coordd_cli.core.render import listed
 from coordd_cli.setup import backups, cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
@@ -37,25 +37,28 @@ def switch_host(run: Run) -> None:
         if run.dry_run:
             return
         action, record = _decide("switch")
-    if action in ("run", "resume"):
+    if is_prepared := action in ("run", "resume"):
         record = prepare.refresh(run, record, only_warns=action == "resume")
         if run.dry_run:
             stage = prepare.read_stage(run, record.ticket)
             run.changed(f"The migration is {stage}. {record.process.unit} would be killed, and {AGENT.name} started.")
             return
         _await_final(run, record)
-        record = replace(record, progress="switched", healthy=tuple(sorted(_healthy(record))))
-        run.update(record.file)
     elif run.dry_run:
         run.say("This host has been switched.")
         return
+    # `refresh` rewrites the agent's files, and an operator may edit them during the wait.
+    facts = host.read_facts(AGENT)
+    if is_prepared:
+        record = replace(record, progress="switched", healthy=tuple(sorted(_healthy(record, facts))))
+        run.update(record.file)
     if action != "verify":
         consul_host.kill(run, record.process.unit)
-        _convert_records(run, record)
+        _convert_records(run, record, facts)
         run.update(_paths_file(record))
     consul_host.remove_drop_in(run, AGENT_DROP_IN)
     run.enable(AGENT.name)
-    _await_instances(run, record)
+    _await_instances(run, record, facts)
     if record.agents:
         _await_agents(run, record)
     run.update(replace(record, healthy=()).file)  # a repeated command compares nothing
@@ -99,10 +102,10 @@ def _await_final(run: Run, record: Record) -> None:
     run.wait(FOR_PEOPLE_S, lambda: require("final"))
 
 
-def _own_entries(record: Record) -> Sequence[CatalogEntry]:
+def _own_entries(record: Record, facts: Facts) -> Sequence[CatalogEntry]:
     """Return this host's part of the catalog, as the agent's token sees it. Only warnings need it, so a denial is
     no error."""
-    facts, token = host.read_facts(AGENT), ""
+    token = ""
     if (file := facts.settings.get("token_file")) and exists(layout.ETC / file):
         token = secret_in(read_text(layout.ETC / file, "text"))
     with suppress(DeniedError), cluster.connect(record.ticket, token, FOR_DAEMONS_S) as link:
@@ -110,16 +113,16 @@ def _own_entries(record: Record) -> Sequence[CatalogEntry]:
     return ()
 
 
-def _healthy(record: Record) -> set[str]:
+def _healthy(record: Record, facts: Facts) -> set[str]:
     """Return the ids of this host's instances that have no critical check in the catalog."""
-    for entry in _own_entries(record):
+    for entry in _own_entries(record, facts):
         critical = {row.check.service_id for row in entry.checks if row.check.status == "critical"}
         return set() if "" in critical else {row.service.id for row in entry.services} - critical
     return set()
 
 
-def _convert_records(run: Run, record: Record) -> None:
-    facts, consul = host.read_facts(AGENT), consul_host.remembered(record)
+def _convert_records(run: Run, record: Record, facts: Facts) -> None:
+    consul = consul_host.remembered(record)
     host.make_directory(layout.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
     if facts.has_data and not is_directory(consul.data_dir):  # as after an undone `--back`
         return
@@ -133,15 +136,13 @@ def _convert_records(run: Run, record: Record) -> None:
     run.changed(f"converted Consul's saved state: the host has {len(summary.services)} services")
 
 
-def _await_instances(run: Run, record: Record) -> None:
-    facts = host.read_facts(AGENT)
-
+def _await_instances(run: Run, record: Record, facts: Facts) -> None:
     def joined() -> Mapping[str, Any]:
         try:
             return cluster.joined_agent(facts)
         except NotYetError:
             metrics = cluster.agent_metrics(facts)
-            if metrics["problem"] and any(entry.node.node_id for entry in _own_entries(record)):
+            if metrics["problem"] and any(entry.node.node_id for entry in _own_entries(record, facts)):
                 return metrics  # only some services are denied, such as those with the token of an auth method
             raise
 
@@ -150,7 +151,7 @@ def _await_instances(run: Run, record: Record) -> None:
     if record.healthy:
         with progress.phase("waiting for the first results of the checks"):
             time.sleep(_FIRST_RESULTS_S)
-        unhealthy += sorted(set(record.healthy) - _healthy(record))
+        unhealthy += sorted(set(record.healthy) - _healthy(record, facts))
     if unhealthy:
         run.warn(f"these instances were healthy in Consul, and no longer are: {', '.join(unhealthy)}")
 

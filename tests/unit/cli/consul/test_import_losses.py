@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordd_cli.setup import consul_host, prepare
+from coordd_cli.setup import prepare
 from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.run import Run
 from tests.unit.cli.consul.recorded import SERVER, WITH_ACL, WITHOUT_ACL, consul
@@ -62,15 +62,13 @@ def test_loss_in_the_files_is_refused_before_any_file_is_written(
 
 
 @pytest.mark.parametrize("settings", PROTECTIONS)
-def test_only_the_first_preparation_refuses_a_lost_protection(
-    settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(consul_host, "observe", lambda *_: Observed())
+def test_only_the_first_preparation_refuses_a_lost_protection(settings: dict[str, Any]) -> None:
     old: Any = SimpleNamespace(converted=converted({"server": True, **settings}), data_dir=Path("/data"))
 
     def counts(*accepted: str, is_new: bool) -> list[int]:
         run, record = Run(Mock(), accepted_losses=accepted), Mock(is_first=False)
-        return [len(texts) for texts in prepare._losses(run, record, old, old.converted.agent, (), is_new=is_new)]
+        losses = prepare._losses(run, record, old, Observed(), old.converted.agent, (), is_new=is_new)
+        return [len(texts) for texts in losses]
 
     assert counts(is_new=True) == [1, 0]
     assert counts("protections", is_new=True) == counts(is_new=False) == [0, 1]
