@@ -21,7 +21,7 @@ from coordd.processes.advice import command_line, shell_command
 from coordd_cli.core.call import SHARED, Call, command
 from coordd_cli.core.parsing import suggestions, typer_compat
 from coordd_cli.core.parsing.empty_values import refuse_empty_value
-from coordd_cli.core.parsing.repeated_options import refuse_repeated_options
+from coordd_cli.core.parsing.repeated_options import collecting_all_values, refuse_repeated_options
 from coordd_cli.core.parsing.values import in_range
 
 _MAXIMA = ("rows", "limit", "keep")
@@ -195,8 +195,7 @@ def explain_options(command: typer_compat.Command) -> None:
         refuse_empty_value(parameter)
         if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
-    refuse_repeated_options(command)
-    _refuse_missing_values(command)
+    _validate_in_parser(command)
     parse = command.parse_args
     takes_index = any(param.name == "cas" for param in command.params)
 
@@ -283,19 +282,25 @@ def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Itera
     return (position for position, is_value in _tokens(ctx, args) if not is_value)
 
 
-def _refuse_missing_values(command: typer_compat.Command) -> None:
-    """Fail if an option would take `--` or another option as its value, as in `--purpose $UNSET --shared`. The check
-    is in the parser, because a command's class may first add the value of an option that also works as a flag."""
+def _validate_in_parser(command: typer_compat.Command) -> None:
+    """Refuse missing values and repeated options. The checks are in the parser, because a command's class may first
+    add the value of an option that also works as a flag."""
     make = command.make_parser
+    options = [
+        param for param in command.params if isinstance(param, TyperOption) and not (param.is_flag or param.count)
+    ]
 
     def make_parser(ctx: typer_compat.Context) -> Any:
-        parser: Any = make(ctx)
+        with collecting_all_values(options):
+            parser: Any = make(ctx)
         parse = parser.parse_args
 
         def parse_args(args: list[str]) -> Any:
             if not ctx.resilient_parsing:
                 _require_values(ctx, args)
-            return parse(args)
+            parsed, rest, order = parse(args)
+            refuse_repeated_options(ctx, options, parsed)
+            return parsed, rest, order
 
         parser.parse_args = parse_args
         return parser
@@ -304,6 +309,7 @@ def _refuse_missing_values(command: typer_compat.Command) -> None:
 
 
 def _require_values(ctx: typer_compat.Context, args: Sequence[str]) -> None:
+    """Fail if an option would take `--` or another option as its value, as in `--purpose $UNSET --shared`."""
     options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
     names = {*ctx.help_option_names, *(name for option in options for name in _spellings(option, ctx))}
     for position, is_value in _tokens(ctx, args):

@@ -5,7 +5,8 @@ later word therefore still overrides one after an earlier word, as a shell alias
 name no value, because any value may contain a secret.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from typer.core import TyperOption
@@ -13,37 +14,26 @@ from typer.core import TyperOption
 from coordd_cli.core.parsing import typer_compat
 
 
-def refuse_repeated_options(command: typer_compat.Command) -> None:
-    """Make a command's parser collect every value of its options, and fail if it would drop one."""
-    make = command.make_parser
-    options = [
-        param for param in command.params if isinstance(param, TyperOption) and not (param.is_flag or param.count)
-    ]
+@contextmanager
+def collecting_all_values(options: Sequence[TyperOption]) -> Iterator[None]:
+    """Make a parser that is built in this context return a list of values for each of the options."""
     single = [option for option in options if not option.multiple]
-
-    def make_parser(ctx: typer_compat.Context) -> Any:
+    for option in single:
+        option.multiple = True
+    try:
+        yield
+    finally:
         for option in single:
-            option.multiple = True
-        try:
-            parser: Any = make(ctx)
-        finally:
-            for option in single:
-                option.multiple = False
-        parse = parser.parse_args
+            option.multiple = False
 
-        def parse_args(args: list[str]) -> Any:
-            parsed, rest, order = parse(args)
-            for option in options:
-                if values := parsed.get(option.name):
-                    if (error := _find_error(option, values)) and not ctx.resilient_parsing:
-                        ctx.fail(error)
-                    parsed[option.name] = values if option.multiple else values[-1]
-            return parsed, rest, order
 
-        parser.parse_args = parse_args
-        return parser
-
-    command.make_parser = make_parser  # type: ignore[method-assign]
+def refuse_repeated_options(ctx: typer_compat.Context, options: Sequence[TyperOption], parsed: dict[Any, Any]) -> None:
+    """Reduce the list in `parsed` of each option that takes one value, and fail if that would drop a value."""
+    for option in options:
+        if values := parsed.get(option.name):
+            if (error := _find_error(option, values)) and not ctx.resilient_parsing:
+                ctx.fail(error)
+            parsed[option.name] = values if option.multiple else values[-1]
 
 
 def _find_error(option: TyperOption, values: Sequence[str]) -> str:
