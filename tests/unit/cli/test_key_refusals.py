@@ -43,6 +43,11 @@ def test_deletion_of_an_empty_prefix_requires_yes(cli: Cli, server: SmallCluster
     assert keys(cli) == left
 
 
+@pytest.mark.parametrize("prefix", ["", "/", "//"])
+def test_mirror_of_an_empty_prefix_requires_yes(cli: Cli, server: SmallCluster, prefix: str) -> None:
+    assert "add --yes" in refusal(cli, server, "kv", "follow", prefix, "--from", "dc2")
+
+
 @pytest.mark.parametrize("line", ["put k v --cas", "put k v --cas --flags 1", "delete k --cas"])
 def test_cas_without_an_index_is_refused(cli: Cli, server: SmallCluster, line: str) -> None:
     assert "--cas" in refusal(cli, server, "kv", *line.split())
