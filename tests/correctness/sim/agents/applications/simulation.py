@@ -73,12 +73,12 @@ class _Plan:
 def preload() -> None:
     """Import what `coordctl template` needs, before a run replaces anything, and before runs are forked."""
     for module in (
-        "commands.template",
-        "connect",
+        "watching.commands.template",
+        "core.connect",
         "watching.subscriber",
         "watching.template_core",
-        "consul.go_evaluation",
-        "consul.template_functions",
+        "watching.go.go_evaluation",
+        "watching.go.template_functions",
     ):
         importlib.import_module(f"coordd_cli.{module}")
 
