@@ -26,7 +26,7 @@ from coordd_cli.keys.sync import plan
 from coordd_cli.keys.sync.cluster import commit, read_listing
 
 
-class Change(NamedTuple):
+class KeyDifference(NamedTuple):
     """A key that differs. `then` is None for a new key, `now` for a deleted one. One that a session
     holds stays as it is."""
 
@@ -59,10 +59,10 @@ class Change(NamedTuple):
         }
 
 
-def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair], expiring: Container[str]) -> list[Change]:
+def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair], expiring: Container[str]) -> list[KeyDifference]:
     """Return the keys whose value or flags differ, or that are `expiring` now, sorted by key."""
     earlier, present = {pair.key: pair for pair in then}, {pair.key: pair for pair in now}
-    changes = [Change(earlier.get(key), present.get(key)) for key in sorted(earlier.keys() | present.keys())]
+    changes = [KeyDifference(earlier.get(key), present.get(key)) for key in sorted(earlier.keys() | present.keys())]
     return [
         change
         for change in changes
@@ -73,7 +73,7 @@ def differences(then: Iterable[ArchivedKey], now: Iterable[KvPair], expiring: Co
     ]
 
 
-def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[Change]:
+def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[KeyDifference]:
     """Compare the present keys below a prefix with those of a backup. Raises: NotFoundError if the
     backup has no such key, DeniedError if the token may not read all of the present ones."""
     then = [pair for pair in archived if pair.key.startswith(prefix)]
@@ -90,14 +90,14 @@ def compare(call: Call, prefix: str, archived: Iterable[ArchivedKey]) -> list[Ch
     )
 
 
-def put_back(link: Link, changes: Iterable[Change]) -> int:
+def put_back(link: Link, changes: Iterable[KeyDifference]) -> int:
     """Restore these keys, and return their number. Raises: RequestError, after all are tried.
 
     They are written in transactions, each of which `kv undo` can revert as a whole. The keys of a
     refused transaction are written one by one.
     """
     writes = [
-        plan.Change(change.key, change.now, change.then.value, change.then.flags)
+        plan.SyncChange(change.key, change.now, change.then.value, change.then.flags)
         for change in changes
         if change.then is not None and change.kind != "held"
     ]

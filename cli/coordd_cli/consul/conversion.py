@@ -48,7 +48,7 @@ class Remark(NamedTuple):
         return {"part": self.part, "setting": self.setting, "here": self.here, "note": self.note}
 
 
-class Host(NamedTuple):
+class HostFacts(NamedTuple):
     """Facts about this host that the conversion needs in addition to Consul's settings."""
 
     name: str
@@ -125,7 +125,7 @@ def _is_reported_by_field(table: str) -> bool:
     return any(known.startswith(table + ".") for row in SETTINGS for known in row.names)
 
 
-def convert(settings: Mapping[str, Any], host: Host) -> Converted:
+def convert(settings: Mapping[str, Any], host: HostFacts) -> Converted:
     """Convert Consul's settings for this host. Raises: ValueError if the host's address can't be
     found."""
     source = _Given(settings)
@@ -163,14 +163,14 @@ def against_existing(remark: Remark, file: str, wanted: Mapping[str, Any], exist
     return Remark(MISSING, remark.setting, note=f"not written: {file} exists already, and its `{key}` differs")
 
 
-def _shortened_name(host: Host, files: Mapping[str, dict[str, Any]]) -> Iterator[Remark]:
+def _shortened_name(host: HostFacts, files: Mapping[str, dict[str, Any]]) -> Iterator[Remark]:
     node, server = files["agent"].get("node") or host.name, files["server"]["name"]
     if node != server:
         note = f"the server is named {server}, also in /v1/operator/raft/configuration; the node stays {node}"
         yield Remark(DIFFERS, "node_name", "server.toml: name", note, is_harmless=True)
 
 
-def _listen_behind_nat(given: _Given, host: Host, files: Mapping[str, dict[str, Any]]) -> list[Remark]:
+def _listen_behind_nat(given: _Given, host: HostFacts, files: Mapping[str, dict[str, Any]]) -> list[Remark]:
     """Let the server listen on all addresses if Consul only advertises its address, and the host lacks it."""
     address, setting, server = files["agent"]["address"], given.first(*_OWN_ADDRESS), files["server"]
     if not setting or given.text(setting) == given.text("bind_addr") or host.has_address(address):
@@ -320,7 +320,7 @@ def _used_by_checks(setting: str, given: _Given) -> str:
 
 
 def _complete_agent(
-    given: _Given, host: Host, agent: dict[str, Any], files: dict[str, str], remarks: list[Remark]
+    given: _Given, host: HostFacts, agent: dict[str, Any], files: dict[str, str], remarks: list[Remark]
 ) -> None:
     def find(text: str, setting: str) -> str:
         try:
@@ -351,7 +351,7 @@ def _complete_agent(
 
 
 def _set_listeners(
-    given: _Given, host: Host, agent: dict[str, Any], find: Callable[[str, str], str], remarks: list[Remark]
+    given: _Given, host: HostFacts, agent: dict[str, Any], find: Callable[[str, str], str], remarks: list[Remark]
 ) -> None:
     """Set the addresses of HTTP, DNS and HTTPS. `find` takes an address or template, and the setting that has it."""
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
@@ -383,7 +383,7 @@ def _set_listeners(
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.address", note))
 
 
-def _listener_addresses(listener: str, given: _Given, host: Host) -> tuple[str, list[str]]:
+def _listener_addresses(listener: str, given: _Given, host: HostFacts) -> tuple[str, list[str]]:
     """Return the setting that applies to a listener, and its addresses. Consul renders a setting whole, splits it at
     white space, and uses `client_addr` if that leaves none."""
     names = f"addresses.{listener}", "client_addr"
@@ -433,7 +433,7 @@ def _is_set(given: _Given, *names: str) -> bool:
     return given.text(*names).lower() not in ("", "false", "f", "0")
 
 
-def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) -> None:
+def _tls(given: _Given, host: HostFacts, tls: dict[str, Any], files: dict[str, str]) -> None:
     def of(name: str) -> str:
         return given.text(f"tls.https.{name}", f"tls.defaults.{name}", name)
 
@@ -444,7 +444,7 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
             files[_AUTHORITIES] = certificates
 
 
-def _checks(given: _Given, host: Host, files: dict[str, str]) -> dict[str, str]:
+def _checks(given: _Given, host: HostFacts, files: dict[str, str]) -> dict[str, str]:
     def of(name: str) -> str:
         return given.text(*(table + name for table in _AGENT_TLS))
 
@@ -485,7 +485,7 @@ def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:
     return secrets, services if services != own else ""
 
 
-def _complete_server(host: Host, files: Mapping[str, dict[str, Any]]) -> None:
+def _complete_server(host: HostFacts, files: Mapping[str, dict[str, Any]]) -> None:
     agent, server = files["agent"], files["server"]
     address = agent["address"]
     server |= {

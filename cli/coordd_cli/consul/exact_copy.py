@@ -25,7 +25,7 @@ from coordd_cli.backups.policy import is_backup_token
 from coordd_cli.consul.nomad import with_nomad_policy
 from coordd_cli.consul.settings import node_name
 from coordd_cli.consul.source_state import ConsulApi, Document, OldState, read_node, read_state
-from coordd_cli.consul.state_changes import KINDS, Change, Present, changes
+from coordd_cli.consul.state_changes import KINDS, ImportChange, Present, changes
 from coordd_cli.consul.transfer import predicted, read_present, setups_policy
 from coordd_cli.core import progress
 from coordd_cli.core.connect import Link
@@ -37,14 +37,14 @@ _SERVERS_SERVICE = "consul"
 """Agents serve this service for coordd's servers."""
 
 
-class Source(NamedTuple):
+class CopySource(NamedTuple):
     state: OldState
     """Consul's state, with the agents' nodes among `nodes`."""
     agents: list[str]
     """The names of the nodes with an agent, including failed ones."""
 
 
-def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
+def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool) -> CopySource:
     """Read what is to be copied. `servers` has the nodes of Consul's servers, which count as alive, because the
     switch kills them first. Raises: CoorddError."""
     old = with_nomad_policy(read_state(consul, with_autopilot=has_leader))
@@ -58,7 +58,7 @@ def read_source(consul: ConsulApi, servers: Collection[str], *, has_leader: bool
         nodes += _in_parts(node)
         agents.append(node["Node"])
     tokens = [token for token in old.tokens if not token.get("AuthMethod") and not _has_expired(token)]
-    return Source(replace(old, nodes=nodes, tokens=tokens), sorted({*agents, *map(node_name, servers)}))
+    return CopySource(replace(old, nodes=nodes, tokens=tokens), sorted({*agents, *map(node_name, servers)}))
 
 
 def _without_servers(node: Document) -> list[Document]:
@@ -86,12 +86,12 @@ def mesh_services(old: OldState) -> list[str]:
     return sorted({each["Service"] for node in old.nodes for each in node["Services"] if each.get("Kind")})
 
 
-def planned_copy(old: OldState) -> Iterator[Change]:
+def planned_copy(old: OldState) -> Iterator[ImportChange]:
     """Yield the outcome that each object would have in the new cluster, which has no objects of Consul yet."""
     return predicted(old)
 
 
-def removals(old: OldState, present: Present, nodes: Collection[str], kept_token: str) -> Iterator[Change]:
+def removals(old: OldState, present: Present, nodes: Collection[str], kept_token: str) -> Iterator[ImportChange]:
     """Yield a deletion for each object that Consul lacks, apart from those of the setup. `nodes` has this cluster's
     nodes, and `kept_token` is the accessor of another token to keep."""
     own_policy = setups_policy(old, present)
@@ -118,8 +118,8 @@ def _absent_from(documents: Iterable[Document], field: str, ids: Iterable[str]) 
     return sorted(set(ids) - {document[field] for document in documents})
 
 
-def _removal(kind: str, name: str, command: Command) -> Change:
-    return Change(kind, name, DELETED, command, exists=True)
+def _removal(kind: str, name: str, command: Command) -> ImportChange:
+    return ImportChange(kind, name, DELETED, command, exists=True)
 
 
 def _is_left_alone(token: TokenInfo, own_policy: PolicyInfo | None) -> bool:
@@ -128,7 +128,7 @@ def _is_left_alone(token: TokenInfo, own_policy: PolicyInfo | None) -> bool:
     return is_setups or 0 < token.details.expires <= time.time_ns()
 
 
-def _check_and_service_removals(old: OldState, present: Present) -> Iterator[Change]:
+def _check_and_service_removals(old: OldState, present: Present) -> Iterator[ImportChange]:
     services = {(node["Node"], each["ID"]) for node in old.nodes for each in node["Services"]}
     checks = {(node["Node"], each["CheckID"]) for node in old.nodes for each in node["Checks"]}
     for name, entry in sorted(present.nodes.items()):
@@ -138,11 +138,11 @@ def _check_and_service_removals(old: OldState, present: Present) -> Iterator[Cha
             yield _removal(NODES, f"{id_} on {name}", Deregister(name, service_id=id_))
 
 
-def read_removals(link: Link, old: OldState, secret: str, kept_token: str) -> list[Change]:
+def read_removals(link: Link, old: OldState, secret: str, kept_token: str) -> list[ImportChange]:
     return list(removals(old, read_present(link, old, secret), _node_names(link), kept_token))
 
 
-def read_differences(link: Link, old: OldState, secret: str, kept_token: str) -> list[Change]:
+def read_differences(link: Link, old: OldState, secret: str, kept_token: str) -> list[ImportChange]:
     """Return the changes that would make this cluster equal to Consul. Deletions come first."""
     present = read_present(link, old, secret)
     writes = (change for kind in KINDS for change in changes(kind, old, present) if change.state != "the same")
@@ -153,14 +153,14 @@ def _node_names(link: Link) -> list[str]:
     return [node.node for node in link.read(ListNodes(), Nodes).nodes]
 
 
-def catalog_update(differences: Iterable[Change], servers: Collection[str]) -> list[Change]:
+def catalog_update(differences: Iterable[ImportChange], servers: Collection[str]) -> list[ImportChange]:
     """Return the changes of the catalog. Consul's autopilot removes a killed server's node, whose agent needs its
     overridden tags and results."""
     removed = [Deregister(node_name(name)) for name in servers]
     return [change for change in differences if change.kind == NODES and change.command not in removed]
 
 
-def write_all(link: Link, planned: Collection[Change]) -> None:
+def write_all(link: Link, planned: Collection[ImportChange]) -> None:
     """Raises: ConflictError if a command is refused."""
     written = [change for change in planned if change.command is not None]
     outcomes = link.outcomes(change.command for change in written if change.command is not None)

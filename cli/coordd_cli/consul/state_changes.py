@@ -46,7 +46,7 @@ class Present(NamedTuple):
     """The accessor of the token that is used here."""
 
 
-class Change(NamedTuple):
+class ImportChange(NamedTuple):
     kind: str
     name: str
     state: str
@@ -57,17 +57,17 @@ class Change(NamedTuple):
     """Whether this cluster has a different version of the object."""
 
 
-def changes(kind: str, old: OldState, present: Present) -> Iterator[Change]:
+def changes(kind: str, old: OldState, present: Present) -> Iterator[ImportChange]:
     """Yield the change for each object of one kind. Process the kinds in the order of `KINDS`,
     because later kinds may depend on earlier ones."""
     for name, command, before in KINDS[kind](old, present):
         if before is _SAME:
-            yield Change(kind, name, "the same")
+            yield ImportChange(kind, name, "the same")
         elif isinstance(command, str):
             reason = f"{command}; an earlier version stays in effect" if before else command
-            yield Change(kind, name, "refused", reason=reason, exists=bool(before))
+            yield ImportChange(kind, name, "refused", reason=reason, exists=bool(before))
         else:
-            yield Change(kind, name, "changed" if before else "new", command, exists=bool(before))
+            yield ImportChange(kind, name, "changed" if before else "new", command, exists=bool(before))
 
 
 _SAME = object()

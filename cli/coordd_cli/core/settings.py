@@ -348,17 +348,17 @@ def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, 
     return Resolved(CliSettings(**values), sources, ranks, tenant_variables=tenants)
 
 
-_Source = dict[str, tuple[Any, str]]
+_SourceValues = dict[str, tuple[Any, str]]
 """The validated value and a description of its source, by setting."""
 
 
-def _options(options: Mapping[str, Any]) -> _Source:
+def _options(options: Mapping[str, Any]) -> _SourceValues:
     if agent := options.get("agent"):  # `coordctl dev` prints it as programs want it
         options = {**options, "agent": Path(str(agent).removeprefix("ipc:"))}
     return {key: _checked(key, value, f"option --{_option(key)}") for key, value in options.items()}
 
 
-def _environment(environ: Mapping[str, str]) -> _Source:
+def _environment(environ: Mapping[str, str]) -> _SourceValues:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
     strings = {key: without_quotes(environ.get(PREFIX + key.upper(), "")) for key in kinds}
     if agent := strings["agent"]:
@@ -368,7 +368,7 @@ def _environment(environ: Mapping[str, str]) -> _Source:
     }
 
 
-def _of_consul(environ: Mapping[str, str]) -> _Source:
+def _of_consul(environ: Mapping[str, str]) -> _SourceValues:
     kinds = {row.key: row.kind for row in describe(CliSettings)}
     variables = {key: (name, text) for key, name in CONSUL.items() if (text := environ.get(name))}
     is_https = from_string(bool, environ.get(_CONSUL_HTTPS, "")) is True
@@ -385,14 +385,14 @@ def _option(key: str) -> str:
     return {"servers": "server", "timeout_s": "timeout"}.get(key, key.replace("_", "-"))
 
 
-def _files(environ: Mapping[str, str], user: Path, system: Path) -> tuple[_Source, _Source]:
+def _files(environ: Mapping[str, str], user: Path, system: Path) -> tuple[_SourceValues, _SourceValues]:
     is_ignored = from_string(bool, without_quotes(environ.get(_IGNORE_FILES, "")) or "false")
     if not isinstance(is_ignored, bool):
         raise ConfigError(f"{_IGNORE_FILES} = {is_ignored!r}: must be true or false")
     return ({}, {}) if is_ignored else (_file(user), _system(system))
 
 
-def _system(path: Path) -> _Source:
+def _system(path: Path) -> _SourceValues:
     """Read the system's file. A user who may not read it has no settings from there."""
     try:
         path.open("rb").close()
@@ -403,7 +403,7 @@ def _system(path: Path) -> _Source:
     return _file(path)
 
 
-def _file(path: Path) -> _Source:
+def _file(path: Path) -> _SourceValues:
     try:
         if not exists(path):
             return {}

@@ -27,7 +27,7 @@ from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.exits import ExitCode
 from coordd_cli.core.parsing import completion
 from coordd_cli.core.parsing.values import duration
-from coordd_cli.members.stop_rules import SAMPLE_INTERVAL_S, Figures, Sample, Verdict, decide, too_small
+from coordd_cli.members.stop_rules import SAMPLE_INTERVAL_S, Figures, Sample, StopVerdict, decide, too_small
 
 SERVER_FILE = Path("/etc/coordd/server.toml")
 _TRANSIENT = (BusyError, NoLeaderError, NotLeaderError, TimedOutError, TransportError)
@@ -60,7 +60,7 @@ def can_stop(
         raise typer.Exit(ExitCode.TIMED_OUT if wait and code is ExitCode.NOT_NOW else code)
 
 
-def _wait_for_verdict(call: Call, name: str, deadline: float) -> tuple[str, Verdict]:
+def _wait_for_verdict(call: Call, name: str, deadline: float) -> tuple[str, StopVerdict]:
     """Sample until the verdict is final or the deadline has passed. Return the server's name too."""
     previous: dict[str, Sample] | None = None
     while True:

@@ -37,20 +37,20 @@ class Sample(NamedTuple):
         return next((self.figures.get(row.id, {}) for row in rows if row.leader), {})
 
 
-class Verdict(NamedTuple):
+class StopVerdict(NamedTuple):
     result: Literal["yes", "not-now", "never"]
     reason: str
 
 
-def too_small(name: str, root: Sample) -> Verdict | None:
+def too_small(name: str, root: Sample) -> StopVerdict | None:
     """Return "never" for a running voter of a cluster that needs all its voters."""
     voters = sum(server.voter for server in root.servers)
     if voters >= _MIN_VOTERS or not any(server.voter and server.id in root.figures for server in root.named(name)):
         return None
-    return Verdict("never", "it is the only voter" if voters == 1 else "a cluster of two voters needs both")
+    return StopVerdict("never", "it is the only voter" if voters == 1 else "a cluster of two voters needs both")
 
 
-def decide(name: str, first: Mapping[str, Sample], second: Mapping[str, Sample]) -> Verdict:
+def decide(name: str, first: Mapping[str, Sample], second: Mapping[str, Sample]) -> StopVerdict:
     """Return the verdict for all clusters. The root cluster has the key "", and Raft groups their names."""
     verdict = too_small(name, second[""]) or _in_cluster(name, first[""], second[""])
     if verdict.result != "yes":
@@ -62,32 +62,32 @@ def decide(name: str, first: Mapping[str, Sample], second: Mapping[str, Sample])
         if is_down and not any(server.id in after.figures for server in after.named(name)):
             continue
         if (in_group := _in_cluster(name, before, after)).result != "yes":
-            return Verdict("not-now", f"in group {group}, {in_group.reason}")
+            return StopVerdict("not-now", f"in group {group}, {in_group.reason}")
     return verdict
 
 
-def _in_cluster(name: str, first: Sample, second: Sample) -> Verdict:
+def _in_cluster(name: str, first: Sample, second: Sample) -> StopVerdict:
     if _is_down(name, first, second):
-        return Verdict("yes", "it is already down")
+        return StopVerdict("yes", "it is already down")
     if second.health is None or not first.leader or not second.leader:
-        return Verdict("not-now", "no leader answers")
+        return StopVerdict("not-now", "no leader answers")
     if first.leader["term"] != second.leader["term"]:
-        return Verdict("not-now", "the leader has just changed")
+        return StopVerdict("not-now", "the leader has just changed")
     # A leader leaves a joint configuration as soon as it is committed, so a committed one that stays is not joint.
     committed = int(first.leader["commit_index"])
     if not first.configuration_index == second.configuration_index <= committed:
-        return Verdict("not-now", "a membership change is in progress")
+        return StopVerdict("not-now", "a membership change is in progress")
     stopped = {server.id for server in second.named(name)}
     voters = [row for row in second.health.servers if row.voter]
     if all(row.id not in stopped for row in voters):
-        return Verdict("yes", "it does not vote")
+        return StopVerdict("yes", "it does not vote")
     problems = {row.id: _problem(row, second, committed) for row in voters if row.id not in stopped}
     left, quorum = sum(not problem for problem in problems.values()), len(voters) // 2 + 1
     count = f"{left} of {len(voters)} voters would be left, and a quorum is {quorum}"
     if left >= quorum:
-        return Verdict("yes", count)
+        return StopVerdict("yes", count)
     causes = [f"{server_name(server)} {problem}" for server, problem in problems.items() if problem]
-    return Verdict("not-now", f"{count} ({'; '.join(causes)})" if causes else count)
+    return StopVerdict("not-now", f"{count} ({'; '.join(causes)})" if causes else count)
 
 
 def _problem(row: ServerHealth, sample: Sample, committed: Index) -> str:

@@ -1,6 +1,6 @@
 """The caller's side of a rolling restart. The agent decides; this module polls it, and runs the command.
 
-All I/O goes through a `Host`, so that the simulation runs the same code on virtual time.
+All I/O goes through a `RestartHost`, so that the simulation runs the same code on virtual time.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ _OUTAGE_ADVICE = "`coordctl info` and `coordctl members` show what is down."
 PERMANENT_ERRORS = (ConflictError, DeniedError, InvalidError, NotFoundError)
 
 
-class Host(Protocol):
+class RestartHost(Protocol):
     async def ask(self, request: Request) -> RestartProgress:
         """Send a request to the agent. Raises: CoorddError."""
 
@@ -79,7 +79,7 @@ class Options:
         )
 
 
-async def restart(host: Host, command: Command, options: Options) -> None:
+async def restart(host: RestartHost, command: Command, options: Options) -> None:
     """Take the turn, run the command, and wait for the checks. Raises: RestartError, CoorddError."""
     outcome = "removed"  # what a stop would leave, in case the agent does not say
     try:
@@ -111,7 +111,7 @@ async def restart(host: Host, command: Command, options: Options) -> None:
         raise
 
 
-async def _stop(host: Host, options: Options, failure: str, expected: str) -> str:
+async def _stop(host: RestartHost, options: Options, failure: str, expected: str) -> str:
     """Give up the restart, and return its `RestartProgress.outcome`."""
     try:
         reply = await host.ask(ChangeRestart(options.service_id, options.run, "stop", failure))
@@ -128,7 +128,7 @@ def _advice(options: Options, outcome: str) -> str:
     return f"{state} other hosts won't restart. Repeat this command, or run `{command}`"
 
 
-async def abandon(host: Host, options: Options) -> None:
+async def abandon(host: RestartHost, options: Options) -> None:
     """Remove a failed restart, once the other hosts have had time to see it. Raises: CoorddError."""
     request = ChangeRestart(options.service_id, options.run, "abandon", may_wait=True)
     deadline = time.monotonic() + _ABANDON_PATIENCE_S
@@ -143,7 +143,7 @@ async def abandon(host: Host, options: Options) -> None:
         host.warn(progress.text)
 
 
-async def _ask(host: Host, request: Request) -> tuple[RestartProgress, bool]:
+async def _ask(host: RestartHost, request: Request) -> tuple[RestartProgress, bool]:
     """Return the reply to a request, and whether there was one. An outage is reported as blocked.
     Raises: `PERMANENT_ERRORS`."""
     try:
@@ -154,7 +154,7 @@ async def _ask(host: Host, request: Request) -> tuple[RestartProgress, bool]:
         return RestartProgress("blocked", str(error), _OUTAGE_ADVICE), False
 
 
-async def _take_turn(host: Host, options: Options) -> None:
+async def _take_turn(host: RestartHost, options: Options) -> None:
     """Wait until the instance is drained. Only the time in which no host makes progress is limited.
 
     A failure from before this run may be repaired meanwhile. A later failure ends the wait, because this
@@ -205,7 +205,7 @@ def _missed_failure(cause: str) -> RestartError:
     return RestartError(ExitCode.NOT_NOW, text, advice)
 
 
-def _show(host: Host, progress: RestartProgress, deadline: float | None) -> None:
+def _show(host: RestartHost, progress: RestartProgress, deadline: float | None) -> None:
     host.show(progress.text)
     if progress.remaining_ms >= 0:
         host.count_down("time left", progress.remaining_ms / 1000)
@@ -213,7 +213,7 @@ def _show(host: Host, progress: RestartProgress, deadline: float | None) -> None
         host.count_down("timeout in", deadline - time.monotonic())
 
 
-async def _run_command(host: Host, command: Command, options: Options) -> None:
+async def _run_command(host: RestartHost, command: Command, options: Options) -> None:
     host.show("running the command")
     try:
         command.start()
@@ -231,24 +231,24 @@ async def _run_command(host: Host, command: Command, options: Options) -> None:
         raise RestartError(ExitCode.ERROR, f"the command {ending}")
 
 
-async def _await_checks(host: Host, options: Options) -> None:
+async def _await_checks(host: RestartHost, options: Options) -> None:
     deadline = time.monotonic() + options.within_s
     for step in ("refresh", "checks"):
         await repeat(host, options.poll(step), deadline)
 
 
-async def _observe(host: Host, options: Options) -> None:
+async def _observe(host: RestartHost, options: Options) -> None:
     request = replace(options.poll("checks"), observe_ms=max(1, int(options.observe_s * 1000)))
     await repeat(host, request, time.monotonic() + options.observe_s + options.within_s)
 
 
-async def _finish(host: Host, options: Options) -> None:
+async def _finish(host: RestartHost, options: Options) -> None:
     with contextlib.suppress(NotFoundError):  # a reply was lost, and the old id went with the restart
         finish = ChangeRestart(options.service_id, options.run, "finish")
         await repeat(host, finish, time.monotonic() + options.within_s)
 
 
-async def repeat(host: Host, request: Request, deadline: float) -> None:
+async def repeat(host: RestartHost, request: Request, deadline: float) -> None:
     """Send a request until its step is done. Raises: RestartError, `PERMANENT_ERRORS`."""
     while (progress := (await _ask(host, request))[0]).state != "done":
         if progress.state == "lost":

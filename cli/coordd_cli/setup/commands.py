@@ -91,7 +91,7 @@ def cluster(
     For --restore, first disable all old servers, and put back /etc/coordd/cluster.secret and ~/root.token.
     """
     from coordd_cli.setup import steps
-    from coordd_cli.setup.restore import Source
+    from coordd_cli.setup.restore import RestoreSource
 
     if restore is None and (at is not None or cluster_id):
         raise UsageError("--at and --cluster require --restore")
@@ -109,7 +109,7 @@ def cluster(
         elif restore is None:
             steps.set_up_cluster(run, name, servers, waits=not no_wait, copy_to=copy_to)
         else:
-            source = Source(restore, at or "latest", cluster_id or "", lower_indexes)
+            source = RestoreSource(restore, at or "latest", cluster_id or "", lower_indexes)
             steps.restore_cluster(run, name, servers, source, waits=not no_wait, copy_to=copy_to)
 
 

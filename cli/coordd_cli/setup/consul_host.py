@@ -33,7 +33,7 @@ from coordd_cli.core.layout import File
 from coordd_cli.host.validate import run_as
 from coordd_cli.setup import cluster, host, plan
 from coordd_cli.setup.behaviour import Observed
-from coordd_cli.setup.migration import Process, Record
+from coordd_cli.setup.migration import MigrationRecord, Process
 from coordd_cli.setup.run import FOR_DAEMONS_S, NotYetError, Run
 
 _MIN_VERSION = (1, 8)
@@ -85,14 +85,14 @@ class Remembered(NamedTuple):
     url: str
 
 
-def remember(record: Record, consul: Consul) -> Record:
+def remember(record: MigrationRecord, consul: Consul) -> MigrationRecord:
     url = ""
     with suppress(ConfigError):
         url = consul.url
     return replace(record, data_dir=str(consul.data_dir), url=url)
 
 
-def remembered(record: Record) -> Remembered:
+def remembered(record: MigrationRecord) -> Remembered:
     """Return Consul's data directory and API, even if its settings are gone. The API's address follows the settings
     while they can be read. A record of 0.8 has neither value, so both come from the settings that remain."""
     current = record

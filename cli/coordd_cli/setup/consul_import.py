@@ -15,11 +15,11 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.command import Done
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.dropped_fields import dropped_fields
-from coordd_cli.consul.exact_copy import NODES, Source
+from coordd_cli.consul.exact_copy import NODES, CopySource
 from coordd_cli.consul.losses import monitor_warnings, not_imported
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
-from coordd_cli.consul.state_changes import Change
+from coordd_cli.consul.state_changes import ImportChange
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.core import layout, progress
 from coordd_cli.core.connect import Link
@@ -28,7 +28,7 @@ from coordd_cli.core.render import listed, shortened
 from coordd_cli.core.settings import Resolved
 from coordd_cli.setup import cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.migration import ACCESSOR, Record
+from coordd_cli.setup.migration import ACCESSOR, MigrationRecord
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import START_AGAIN, decide, not_first_host
 
@@ -37,7 +37,7 @@ _GO_BACK = "run `coordctl setup switch --back` on Consul's other servers"
 
 class _Import(NamedTuple):
     run: Run
-    record: Record
+    record: MigrationRecord
     consul: Consul
     consul_token: str
     link: Link
@@ -103,7 +103,7 @@ def _all_answer(servers: Mapping[str, str]) -> bool:
     return all(map(cluster.answers, servers.values()))
 
 
-def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
+def _check_and_copy(job: _Import, drops_auth_methods: bool) -> MigrationRecord | None:
     """Return the record with Consul's other servers, or None in a dry run."""
     run = job.run
     with job.consul.connect(run, job.consul_token) as api:
@@ -128,7 +128,7 @@ def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
     return record
 
 
-def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
+def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader: bool) -> CopySource:
     with progress.phase("reading Consul's state"):
         source = exact_copy.read_source(api, servers, has_leader=has_leader)
     if source.state.has_acl and not OldPermissions(source.state).sees_all(job.consul_token):
@@ -173,11 +173,11 @@ def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: boo
     run.say(f"Consul has these objects: {', '.join(f'{kind} {count:,}' for kind, count in counts.items())}.")
 
 
-def _refused(outcomes: Iterable[Change]) -> list[str]:
+def _refused(outcomes: Iterable[ImportChange]) -> list[str]:
     return [f"{_label(change)}: {change.reason}" for change in outcomes if change.state == "refused"]
 
 
-def _label(change: Change) -> str:
+def _label(change: ImportChange) -> str:
     return f"{change.name} ({'nodes' if change.kind == NODES else change.kind})"
 
 

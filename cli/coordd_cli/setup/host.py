@@ -34,7 +34,7 @@ from coordd_cli.core.layout import AGENT, DNS_PORT, ETC, USER, Daemon, Facts, Fi
 from coordd_cli.core.settings import user_file
 from coordd_cli.host.install import programs_directory
 from coordd_cli.host.validate import validate_file
-from coordd_cli.setup.plan import Plan
+from coordd_cli.setup.plan import SetupPlan
 
 _PASTE_GAP_S = 0.5
 """A line break ends a ticket at a terminal, unless more input follows within this time."""
@@ -115,7 +115,7 @@ def with_identity(facts: Facts) -> Facts:
     return replace(facts, server_id=server_id, joined=identity.get("cluster_id", ""))
 
 
-def check(daemon: Daemon, plan: Plan) -> None:
+def check(daemon: Daemon, plan: SetupPlan) -> None:
     """Raise ConfigError unless the daemon could start after the plan. Nothing is changed."""
     if has_systemd() and (_owner(USER) != USER or "LoadState=loaded" not in _properties(daemon.name)):
         raise ConfigError(

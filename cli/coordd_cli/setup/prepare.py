@@ -31,8 +31,8 @@ from coordd_cli.host.validate import run_as, validate_file
 from coordd_cli.setup import behaviour, cluster, consul_host, host, migration, plan, scripts
 from coordd_cli.setup.behaviour import Observed
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, Process, Record, Stage, Summary
-from coordd_cli.setup.plan import Plan
+from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, RECORD, MigrationRecord, Process, Stage, Summary
+from coordd_cli.setup.plan import SetupPlan
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.states import START_AGAIN, Action, Command, decide
 from coordd_cli.setup.tickets import AgentTicket, Origin, ServerTicket
@@ -49,7 +49,7 @@ class FileChanges(NamedTuple):
 
 
 class Preparation(NamedTuple):
-    record: Record
+    record: MigrationRecord
     consul: Consul
     changes: FileChanges
     warnings: list[str]
@@ -82,7 +82,7 @@ def check_server(run: Run, ticket: ServerTicket, *, drops_watches: bool) -> Prep
     return _check_server(run, _new_record(_for_agent(ticket), _running_consul(), record, drops_watches), action)
 
 
-def _check_server(run: Run, record: Record, action: Action) -> Preparation:
+def _check_server(run: Run, record: MigrationRecord, action: Action) -> Preparation:
     if not record.is_server:
         raise ConfigError("Consul is a client on this host: coordd's first servers must be on the hosts of Consul's")
     preparation = check(run, record, asks_consul=True, is_new=action == "first")
@@ -91,7 +91,7 @@ def _check_server(run: Run, record: Record, action: Action) -> Preparation:
     return preparation._replace(record=replace(preparation.record, peers=tuple(map(str, peers))))
 
 
-def require_one_cluster(peers: Sequence[object], datacenters: Sequence[str], record: Record) -> None:
+def require_one_cluster(peers: Sequence[object], datacenters: Sequence[str], record: MigrationRecord) -> None:
     if len(peers) != len(record.ticket.join):
         raise ConflictError(
             f"Consul has {len(peers)} servers, but the new cluster has {len(record.ticket.join)}: it needs one on the"
@@ -139,11 +139,11 @@ def read_stage(run: Run, ticket: AgentTicket) -> Stage:
         return migration.own_stage(link)
 
 
-def current_process(record: Record) -> Process:
+def current_process(record: MigrationRecord) -> Process:
     return (consul_host.is_running(record.process.unit) and consul_host.find_process()) or record.process
 
 
-def _decide(command: Command, daemon: Daemon, key: str) -> tuple[Action, Record | None]:
+def _decide(command: Command, daemon: Daemon, key: str) -> tuple[Action, MigrationRecord | None]:
     """Also return this host's record. Raises: CoorddError if it can't continue, or is for another cluster's key."""
     facts, record = migration.read_host(host.read_facts(daemon))
     action = decide(command, facts)
@@ -162,7 +162,9 @@ def _for_agent(ticket: ServerTicket) -> AgentTicket:
     return AgentTicket(ticket.cluster, ticket.join, ticket.key, origin=ticket.origin)
 
 
-def _new_record(ticket: AgentTicket, process: Process, earlier: Record | None, drops_watches: bool) -> Record:
+def _new_record(
+    ticket: AgentTicket, process: Process, earlier: MigrationRecord | None, drops_watches: bool
+) -> MigrationRecord:
     is_server = consul_host.read_consul(process).converted.server is not None
     if earlier:
         drops_watches |= earlier.drops_watches
@@ -170,17 +172,19 @@ def _new_record(ticket: AgentTicket, process: Process, earlier: Record | None, d
     facts = host.read_facts(AGENT)
     if leftovers := [*facts.files, *([AGENT.data_dir] if facts.has_data else [])]:
         raise ConfigError(f"this host has an agent already: stop it, and move away {', '.join(map(str, leftovers))}")
-    return Record(ticket, process, is_server, drops_watches=drops_watches)
+    return MigrationRecord(ticket, process, is_server, drops_watches=drops_watches)
 
 
 # --- checking -----------------------------------------------------------------------------------------------------------
 
 
-def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, is_switch: bool = False) -> Preparation:
+def check(
+    run: Run, record: MigrationRecord, *, asks_consul: bool, is_new: bool = False, is_switch: bool = False
+) -> Preparation:
     """Convert and validate Consul's files, and change nothing. `asks_consul` also checks the agent's token and
     registrations, which needs Consul's leader. `is_new` marks a host's first preparation.
     Raises: ConflictError with all that the switch can't carry over."""
-    host.check(AGENT, Plan([]))
+    host.check(AGENT, SetupPlan([]))
     unit = record.process.unit
     with progress.phase("checking Consul's files"):
         consul = consul_host.read_consul(record.process, has_acl=record.origin.has_acl)
@@ -220,7 +224,7 @@ def check(run: Run, record: Record, *, asks_consul: bool, is_new: bool = False, 
     return Preparation(record, consul, changes, warnings, sorted({*units["Wants"], *units["Requires"]}), harmless)
 
 
-def refresh(run: Run, record: Record, *, only_warns: bool) -> Record:
+def refresh(run: Run, record: MigrationRecord, *, only_warns: bool) -> MigrationRecord:
     """Bring the converted files up to date for the switch, unless Consul's files have vanished with its process.
     Raises: CoorddError if the switch can't carry something over, unless `only_warns`."""
     record = replace(record, process=current_process(record))
@@ -255,7 +259,7 @@ def _used_files(
 
 def _losses(
     run: Run,
-    record: Record,
+    record: MigrationRecord,
     consul: Consul,
     observed: Observed,
     agent: Mapping[str, Any],
@@ -284,7 +288,7 @@ def _login_warnings(run: Run, consul: Consul, services: Mapping[str, str]) -> It
         )
 
 
-def _wanted_files(record: Record, consul: Consul) -> list[File]:
+def _wanted_files(record: MigrationRecord, consul: Consul) -> list[File]:
     """agent.toml comes last, so that it marks a complete preparation."""
     converted = consul.converted._replace(server=None)
     others = (new for new in new_files(ETC, converted, consul.config.definitions) if new.path != AGENT.config)
@@ -292,7 +296,7 @@ def _wanted_files(record: Record, consul: Consul) -> list[File]:
     return [*(File(*new, USER, USER) for new in others), _agent_file(record, settings)]
 
 
-def _agent_file(record: Record, settings: Mapping[str, Any]) -> File:
+def _agent_file(record: MigrationRecord, settings: Mapping[str, Any]) -> File:
     """Return agent.toml as an earlier release has written it, unless Consul's settings have changed since.
     With another digest, `plan_files` would report that an edited file lacks Consul's changes."""
 
@@ -310,7 +314,7 @@ def _agent_file(record: Record, settings: Mapping[str, Any]) -> File:
 def plan_files(
     wanted: Sequence[File], present: Mapping[Path, str], digests: Mapping[str, tuple[str, ...]]
 ) -> FileChanges:
-    """Return how the files that no operator has edited follow Consul's. `digests` is that of `Record`."""
+    """Return how the files that no operator has edited follow Consul's. `digests` is that of `MigrationRecord`."""
     changes = FileChanges([], [], {}, [])
     for file in wanted:
         known, new = digests.get(str(file.path), ()), _digest(file.text)
@@ -343,7 +347,7 @@ def _saved_checks(records: Mapping[str, str]) -> Iterator[Definitions]:
             continue  # the agent's reader reports it
 
 
-def _refusals(record: Record, consul: Consul, units: Mapping[str, list[str]]) -> Iterator[str]:
+def _refusals(record: MigrationRecord, consul: Consul, units: Mapping[str, list[str]]) -> Iterator[str]:
     settings, agent = consul.config.settings, consul.converted.agent
     for setting in ("BindsTo", "Requisite"):
         for unit in units[setting]:
@@ -400,7 +404,7 @@ def import_records(config: Path, records: Mapping[str, Any], *, dry_run: bool) -
 
 
 def _asked(
-    run: Run, record: Record, consul: Consul, summary: Summary, warnings: list[str], *, is_new: bool
+    run: Run, record: MigrationRecord, consul: Consul, summary: Summary, warnings: list[str], *, is_new: bool
 ) -> list[str]:
     """Return the problems that only the running Consul shows, and append to the warnings."""
     problems = []
@@ -430,7 +434,7 @@ def _asked(
 # --- writing ------------------------------------------------------------------------------------------------------------
 
 
-def write(run: Run, preparation: Preparation) -> Record:
+def write(run: Run, preparation: Preparation) -> MigrationRecord:
     """Write the files, or show them in a dry run. Return the host's record."""
     record, changes = replace(preparation.record, digests=preparation.changes.digests), preparation.changes
     important, harmless = (list(dict.fromkeys(each)) for each in (preparation.warnings, preparation.harmless))

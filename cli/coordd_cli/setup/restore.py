@@ -25,7 +25,7 @@ _REQUEST_S = 30.0
 _DISABLE = "run `systemctl disable --now coordd` on every old server, and repeat this command"
 
 
-class Source(NamedTuple):
+class RestoreSource(NamedTuple):
     """The backups, and the point in them to restore."""
 
     path: Path

@@ -11,7 +11,7 @@ from coordd_cli.core import layout
 from coordd_cli.core.call import Call
 from coordd_cli.core.layout import AGENT, Daemon, Facts, File
 from coordd_cli.setup import host
-from coordd_cli.setup.plan import Plan
+from coordd_cli.setup.plan import SetupPlan
 
 T = TypeVar("T")
 
@@ -42,11 +42,11 @@ class Run:
         if kind is None and self.call.render.json:
             self.call.render.record(self.result)
 
-    def prepare(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
+    def prepare(self, daemon: Daemon, host_plan: SetupPlan, later: Iterable[File] = ()) -> bool:
         """Check the host, write the files and start the daemon. Return whether the setup can continue."""
         return self.write(daemon, host_plan, later) and self.start(daemon)
 
-    def write(self, daemon: Daemon, host_plan: Plan, later: Iterable[File] = ()) -> bool:
+    def write(self, daemon: Daemon, host_plan: SetupPlan, later: Iterable[File] = ()) -> bool:
         """Check the host and write the files. Return False in a dry run."""
         host.check(daemon, host_plan)
         self.warn(host_plan.warning)

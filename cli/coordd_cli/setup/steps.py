@@ -27,7 +27,7 @@ from coordd.types import server_name
 from coordd_cli.core import layout, progress
 from coordd_cli.core.layout import AGENT, SERVER, Daemon, Facts, File
 from coordd_cli.setup import backups, cluster, host, migration, plan, restore, states, tickets
-from coordd_cli.setup.plan import Plan
+from coordd_cli.setup.plan import SetupPlan
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket
 
@@ -68,7 +68,7 @@ def set_up_cluster(run: Run, name: str, servers: Sequence[str], *, waits: bool, 
 
 
 def restore_cluster(
-    run: Run, name: str, servers: Sequence[str], source: restore.Source, *, waits: bool, copy_to: str = ""
+    run: Run, name: str, servers: Sequence[str], source: restore.RestoreSource, *, waits: bool, copy_to: str = ""
 ) -> None:
     facts = host.read_facts(SERVER)
     plan.require_restorable(name, servers, source.options, facts)
@@ -133,7 +133,7 @@ def _serve_built_data(run: Run, ticket: ServerTicket, options: str, *, waits: bo
     _print_next_step(run, _finish_first_host(run, ticket, members, facts, copy_to), waits=waits)
 
 
-def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: Plan, source: restore.Source) -> None:
+def _build(run: Run, ticket: ServerTicket, facts: Facts, host_plan: SetupPlan, source: restore.RestoreSource) -> None:
     """Check everything, and only then write the files and build the data directory."""
     from coordd.backups import offline_restore  # it loads the server, which no other setup needs
     from coordd_cli.backups import coverage, moments, new_cluster
@@ -207,7 +207,7 @@ def _last_files(ticket: ServerTicket, facts: Facts) -> list[File]:
     return [file for file in (_UNKNOWN_ID, variables) if file.path not in facts.files]
 
 
-def _for_address(host_plan: Plan, ticket: ServerTicket, facts: Facts) -> Plan:
+def _for_address(host_plan: SetupPlan, ticket: ServerTicket, facts: Facts) -> SetupPlan:
     """Adapt the plan of an initial server whose host lacks its listed address. Root's settings then need the
     server's key, so `_finish_server` writes them. Also warn if the server may not listen there."""
     address = plan.listed_address(ticket, facts) or ""
@@ -480,7 +480,7 @@ def set_up_agent(run: Run, ticket_file: Path | None, *, drops_watches: bool = Fa
 
         if prepare.set_up_agent(run, ticket, drops_watches=drops_watches):
             return
-    host_plan = plan.plan_agent(ticket, facts) if ticket else Plan([])
+    host_plan = plan.plan_agent(ticket, facts) if ticket else SetupPlan([])
     if ticket and host_plan.files:
         cluster.require_usable(ticket, run.call.settings.timeout_s)
     if not run.prepare(AGENT, host_plan):

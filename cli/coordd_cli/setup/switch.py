@@ -21,7 +21,7 @@ from coordd_cli.core import layout, progress
 from coordd_cli.core.layout import AGENT, SERVER, USER, Facts, File
 from coordd_cli.core.render import listed
 from coordd_cli.setup import backups, cluster, consul_host, host, migration, plan, prepare
-from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, Record, Stage
+from coordd_cli.setup.migration import AGENT_DROP_IN, AGENT_HOLD, MigrationRecord, Stage
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import Action, Command, decide, returned
 
@@ -70,18 +70,18 @@ def switch_host(run: Run) -> None:
     run.say("This host runs coordd's agent. Once all hosts do, start the programs that you have stopped.")
 
 
-def _paths_file(record: Record) -> File:
+def _paths_file(record: MigrationRecord) -> File:
     return File(layout.ETC / CONSUL_PATHS_FILE, consul_paths_text(consul_host.config_paths(record.process)))
 
 
-def _decide(command: Command) -> tuple[Action, Record]:
+def _decide(command: Command) -> tuple[Action, MigrationRecord]:
     facts, record = migration.read_host(host.read_facts(AGENT))
     action = decide(command, facts)
     assert record is not None
     return action, record
 
 
-def _await_final(run: Run, record: Record) -> None:
+def _await_final(run: Run, record: MigrationRecord) -> None:
     """Wait for the final stage. Consul's servers, except the first, kill Consul as soon as the state is copied."""
     unit = record.process.unit
 
@@ -102,7 +102,7 @@ def _await_final(run: Run, record: Record) -> None:
     run.wait(FOR_PEOPLE_S, lambda: require("final"))
 
 
-def _own_entries(record: Record, facts: Facts) -> Sequence[CatalogEntry]:
+def _own_entries(record: MigrationRecord, facts: Facts) -> Sequence[CatalogEntry]:
     """Return this host's part of the catalog, as the agent's token sees it. Only warnings need it, so a denial is
     no error."""
     token = ""
@@ -113,7 +113,7 @@ def _own_entries(record: Record, facts: Facts) -> Sequence[CatalogEntry]:
     return ()
 
 
-def _healthy(record: Record, facts: Facts) -> set[str]:
+def _healthy(record: MigrationRecord, facts: Facts) -> set[str]:
     """Return the ids of this host's instances that have no critical check in the catalog."""
     for entry in _own_entries(record, facts):
         critical = {row.check.service_id for row in entry.checks if row.check.status == "critical"}
@@ -121,7 +121,7 @@ def _healthy(record: Record, facts: Facts) -> set[str]:
     return set()
 
 
-def _convert_records(run: Run, record: Record, facts: Facts) -> None:
+def _convert_records(run: Run, record: MigrationRecord, facts: Facts) -> None:
     consul = consul_host.remembered(record)
     host.make_directory(layout.ETC / facts.settings.get("data_dir", AGENT.data_dir), 0o700, USER, USER)
     if facts.has_data and not is_directory(consul.data_dir):  # as after an undone `--back`
@@ -136,7 +136,7 @@ def _convert_records(run: Run, record: Record, facts: Facts) -> None:
     run.changed(f"converted Consul's saved state: the host has {len(summary.services)} services")
 
 
-def _await_instances(run: Run, record: Record, facts: Facts) -> None:
+def _await_instances(run: Run, record: MigrationRecord, facts: Facts) -> None:
     def joined() -> Mapping[str, Any]:
         try:
             return cluster.joined_agent(facts)
@@ -156,7 +156,7 @@ def _await_instances(run: Run, record: Record, facts: Facts) -> None:
         run.warn(f"these instances were healthy in Consul, and no longer are: {', '.join(unhealthy)}")
 
 
-def _await_agents(run: Run, record: Record) -> None:
+def _await_agents(run: Run, record: MigrationRecord) -> None:
     """Mark the copied nodes as failed that no agent takes over in time. They would stay in DNS for good."""
     facts = host.read_facts(SERVER)
     token = secret_of(facts.files.get(facts.root_token, ""), str(facts.root_token))
@@ -228,7 +228,7 @@ def switch_back(run: Run) -> None:
         run.say("Consul runs here. To continue the migration, repeat `coordctl setup import`.")
 
 
-def _stage_if_known(run: Run, record: Record) -> Stage | None:
+def _stage_if_known(run: Run, record: MigrationRecord) -> Stage | None:
     try:
         return prepare.read_stage(run, record.ticket)
     except CoorddError as error:
@@ -236,7 +236,7 @@ def _stage_if_known(run: Run, record: Record) -> Stage | None:
         return None
 
 
-def _abandon(run: Run, record: Record) -> None:
+def _abandon(run: Run, record: MigrationRecord) -> None:
     """Disable the agent, the server and the backups."""
     units = [unit for unit in (AGENT.name, *backups.ENABLED_UNITS, SERVER.name) if _is_on(unit)]
     disabled = tuple(dict.fromkeys((*_disabled_units(record), *units)))
@@ -252,7 +252,7 @@ def _is_on(unit: str) -> bool:
     return not is_off or host.unit_property(unit, "UnitFileState") == ["enabled"]
 
 
-def _disabled_units(record: Record) -> tuple[str, ...]:
+def _disabled_units(record: MigrationRecord) -> tuple[str, ...]:
     """Return the units that an earlier `--back` has disabled. For a record of 0.8, the files show them."""
     if record.progress != "abandoned":
         return ()
@@ -261,7 +261,7 @@ def _disabled_units(record: Record) -> tuple[str, ...]:
     return (*backups.configured_units(), *([SERVER.name] if record.is_server else []))
 
 
-def _undo_going_back(run: Run, record: Record) -> None:
+def _undo_going_back(run: Run, record: MigrationRecord) -> None:
     """Enable what `--back` has disabled, except the agent, which the switch starts in its turn."""
     _require_no_consul_quorum(record)
     units = [unit for unit in reversed(_disabled_units(record)) if unit != AGENT.name]
@@ -274,7 +274,7 @@ def _undo_going_back(run: Run, record: Record) -> None:
     run.update(replace(record, progress="switched" if was_switched else "prepared", disabled=None).file)
 
 
-def _require_no_consul_quorum(record: Record) -> None:
+def _require_no_consul_quorum(record: MigrationRecord) -> None:
     """Raise ConflictError unless coordd has a leader, or Consul is off here and on all but one of its servers."""
     if (members := cluster.find(record.ticket)) and any(server.leader for server in members.servers):
         return
@@ -288,7 +288,7 @@ def _require_no_consul_quorum(record: Record) -> None:
         )
 
 
-def _require_no_quorum(record: Record) -> None:
+def _require_no_quorum(record: MigrationRecord) -> None:
     """Few of Consul's servers can make a quorum: the first may still run, and its autopilot may have removed others."""
     listed = dict(map(split_seed, record.ticket.join))
     if 2 * len(running := [name for name, address in listed.items() if cluster.answers(address)]) > len(listed):

@@ -24,7 +24,7 @@ MAX_SINGLE_SERVICES = 32
 """Up to this many services have a subscription each, for which the servers send only the changes."""
 
 KeyQuery: TypeAlias = q.KvGet | q.KvList
-Plan: TypeAlias = dict[AnyQuery, tuple[AnyQuery, ...]]
+SubscriptionPlan: TypeAlias = dict[AnyQuery, tuple[AnyQuery, ...]]
 """The sources, each with the queries that it answers."""
 
 
@@ -92,11 +92,11 @@ class Planner:
             return False
         return True
 
-    def plan(self, queries: Iterable[AnyQuery]) -> Plan:
+    def plan(self, queries: Iterable[AnyQuery]) -> SubscriptionPlan:
         """Return the sources for these queries. Those for keys come first."""
         keys: dict[str, list[KeyQuery]] = {}
         services: dict[str, list[str]] = {}
-        others: Plan = {}
+        others: SubscriptionPlan = {}
         for query in queries:
             if isinstance(local := local_part(query), q.KvGet | q.KvList):
                 keys.setdefault(datacenter_of(query), []).append(local)
@@ -104,7 +104,7 @@ class Planner:
                 services.setdefault(datacenter_of(query), []).append(local.service)
             else:
                 others[query] = (query,)
-        plan: Plan = {}
+        plan: SubscriptionPlan = {}
         for datacenter, of_keys in sorted(keys.items()):
             plan.update(self._key_sources(datacenter, _covers(of_keys)))
         plan.update(sorted(others.items(), key=repr))

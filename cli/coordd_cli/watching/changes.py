@@ -33,7 +33,7 @@ MAX_UNCONFIRMED_REMOVALS = 10_000
 """Limits the memory of a watch whose command keeps failing while items come and go."""
 
 
-class Change(msgspec.Struct, frozen=True):
+class ItemChange(msgspec.Struct, frozen=True):
     """What has happened to one item."""
 
     change: Literal["added", "changed", "removed"]
@@ -102,28 +102,30 @@ def _compared(item: Document) -> Document:
     return item | {"checks": [_compared(check) for check in checks]}
 
 
-def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list[Change]:
+def difference(before: Mapping[str, str], items: Mapping[str, Document]) -> list[ItemChange]:
     """Return what has changed, sorted by id. `before` holds the fingerprints of the earlier items."""
     now = fingerprints(items)
-    changes = [Change("removed", id_) for id_ in before if id_ not in now]
+    changes = [ItemChange("removed", id_) for id_ in before if id_ not in now]
     changes += [
-        Change("changed" if id_ in before else "added", id_, items[id_]) for id_ in now if before.get(id_) != now[id_]
+        ItemChange("changed" if id_ in before else "added", id_, items[id_])
+        for id_ in now
+        if before.get(id_) != now[id_]
     ]
     return sorted(changes, key=lambda change: change.id)
 
 
-def changes_since(seen: Seen, items: Mapping[str, Document]) -> list[Change]:
+def changes_since(seen: Seen, items: Mapping[str, Document]) -> list[ItemChange]:
     """Return the changes since the last success, and those that undo what a failed action may have done."""
     changes = {change.id: change for change in difference(seen.items, items)}
     for id_, last in seen.unconfirmed.items():
         if id_ not in items:
-            changes[id_] = Change("removed", id_)
+            changes[id_] = ItemChange("removed", id_)
         elif id_ not in changes:
-            changes[id_] = Change("changed" if last == "changed" else "added", id_, items[id_])
+            changes[id_] = ItemChange("changed" if last == "changed" else "added", id_, items[id_])
     return [changes[id_] for id_ in sorted(changes)]
 
 
-def with_unconfirmed(seen: Seen, changes: Iterable[Change]) -> Seen:
+def with_unconfirmed(seen: Seen, changes: Iterable[ItemChange]) -> Seen:
     """Return the state to record before an action gets these changes."""
     unconfirmed: dict[str, str] = seen.unconfirmed | {change.id: change.change for change in changes}
     transient = [id_ for id_, last in unconfirmed.items() if last == "removed" and id_ not in seen.items]
@@ -132,12 +134,12 @@ def with_unconfirmed(seen: Seen, changes: Iterable[Change]) -> Seen:
     return msgspec.structs.replace(seen, unconfirmed=unconfirmed)
 
 
-def changes_of(events: Iterable[KvEvent], name: str) -> list[Change]:
+def changes_of(events: Iterable[KvEvent], name: str) -> list[ItemChange]:
     """Return the changes of one key, or of all keys if the name is empty or ends with `*`."""
     return [
-        Change("removed", event.pair.key)
+        ItemChange("removed", event.pair.key)
         if event.deleted
-        else Change(
+        else ItemChange(
             "added" if event.pair.create_index == event.revision else "changed",
             event.pair.key,
             key_document(event.pair),

@@ -8,11 +8,13 @@ import pytest
 from coordd_agent.services import consul_records
 from coordd_cli.core.layout import AGENT
 from coordd_cli.setup import consul_import, migration, switch
-from coordd_cli.setup.migration import Process, Record
+from coordd_cli.setup.migration import MigrationRecord, Process
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import AgentTicket
 
-RECORD = Record(AgentTicket("prod", ("alpha=10.0.0.1",), "key"), Process("consul.service", (), "/"), is_server=True)
+RECORD = MigrationRecord(
+    AgentTicket("prod", ("alpha=10.0.0.1",), "key"), Process("consul.service", (), "/"), is_server=True
+)
 
 
 def mock_parts(monkeypatch: pytest.MonkeyPatch, module: object, names: str) -> MagicMock:

@@ -21,7 +21,7 @@ from coordd.types import make_server_id
 from coordd_agent.settings import HttpSettings
 from coordd_cli.core.settings import resolve
 from coordd_cli.setup import cluster, host, plan, steps, tickets
-from coordd_cli.setup.plan import AGENT, SERVER, Facts, Plan
+from coordd_cli.setup.plan import AGENT, SERVER, Facts, SetupPlan
 from coordd_cli.setup.tickets import AgentTicket, ServerTicket, decode, encode
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -41,14 +41,14 @@ NEW = Facts(
 )
 
 
-def after(decided: Plan, facts: Facts = NEW, count: int | None = None) -> Facts:
+def after(decided: SetupPlan, facts: Facts = NEW, count: int | None = None) -> Facts:
     """Return the facts after the plan's first files were written."""
     files = {**facts.files, **{file.path: file.text for file in decided.files[:count]}}
     settings = tomllib.loads(files.get(facts.daemon.config, ""))
     return replace(facts, files=files, settings=settings, secret=files.get(plan.SECRET, "").strip())
 
 
-def settings_of(decided: Plan) -> ServerSettings:
+def settings_of(decided: SetupPlan) -> ServerSettings:
     return build(
         ServerSettings, {**after(decided).settings, "name": "alpha", "data_dir": "/nonexistent"}, "server.toml"
     )
@@ -136,7 +136,7 @@ def test_interrupted_restore_continues_and_cannot_bootstrap(backup_token: str) -
     assert (settings_of(whole).expect, settings_of(whole).upgrade_hold) == (0, True)
     for count in range(1, len(whole.files) + 1):
         facts = after(whole, stored, count)
-        assert plan.plan_restore(ticket, facts, backup_token=backup_token) == Plan(whole.files[count:])
+        assert plan.plan_restore(ticket, facts, backup_token=backup_token) == SetupPlan(whole.files[count:])
         with pytest.raises(ConfigError, match=r"a restore has begun|only for the first host"):
             plan.require_first_host("prod", JOIN, facts)
 
@@ -241,7 +241,7 @@ def test_interrupted_plan_continues_with_the_rest() -> None:
     whole = plan.plan_server(SERVERS, NEW, backup_token="backup")
     for count in range(1, len(whole.files) + 1):
         plan.require_first_host("prod", JOIN, facts := after(whole, count=count))
-        assert plan.plan_server(SERVERS, facts, backup_token="backup") == Plan(whole.files[count:])
+        assert plan.plan_server(SERVERS, facts, backup_token="backup") == SetupPlan(whole.files[count:])
 
 
 @pytest.mark.parametrize("evidence", [{"has_data": True}, {"files": {plan.CLUSTER_ID: "c1"}}])
@@ -249,7 +249,7 @@ def test_management_token_is_not_restored(evidence: dict) -> None:
     facts = after(plan.plan_server(SERVERS, NEW))
     files = {path: text for path, text in facts.files.items() if path != plan.MANAGEMENT_TOKEN}
     facts = replace(facts, has_data="has_data" in evidence, files=files | evidence.get("files", {}))
-    assert plan.plan_server(SERVERS, facts) == Plan([])
+    assert plan.plan_server(SERVERS, facts) == SetupPlan([])
 
 
 @pytest.mark.parametrize("path", [*SERVER.files, NEW.root_token])
@@ -275,7 +275,7 @@ def test_cluster_that_was_installed_by_hand_is_never_bootstrapped_again() -> Non
     facts = replace(facts, files={path: text.partition("\n")[2] for path, text in facts.files.items()})
     with pytest.raises(ConfigError, match="written by hand"):
         plan.require_first_host("prod", JOIN, facts)
-    assert plan.plan_server(SERVERS, facts) == Plan([])
+    assert plan.plan_server(SERVERS, facts) == SetupPlan([])
     with pytest.raises(ConfigError, match="could bootstrap"):
         plan.plan_server(SERVERS, replace(facts, settings={**facts.settings, "auto_bootstrap": True}))
 

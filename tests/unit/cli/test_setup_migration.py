@@ -20,7 +20,7 @@ from coordd.messages.command import Done
 from coordd.messages.query import Catalog, NodeCatalog
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.config_files import read_directories
-from coordd_cli.consul.conversion import Host, convert
+from coordd_cli.consul.conversion import HostFacts, convert
 from coordd_cli.consul.flags import read_flags
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
@@ -55,7 +55,7 @@ def test_later_host_gets_consuls_names() -> None:
 
 
 def test_only_a_new_cluster_can_come_from_consul() -> None:
-    def after(decided: plan.Plan, **more: object) -> Facts:
+    def after(decided: plan.SetupPlan, **more: object) -> Facts:
         files = {file.path: file.text for file in decided.files} | more.pop("files", {})
         return replace(NEW, files=files, settings=tomllib.loads(files[SERVER.config]), secret=PLAIN.secret, **more)
 
@@ -88,7 +88,7 @@ def test_only_a_new_cluster_can_come_from_consul() -> None:
     ],
 )
 def test_behaviour_that_the_files_do_not_show_is_a_loss(settings: dict, observed: Observed, losses: list[str]) -> None:
-    converted = convert({"node_name": "db-1", **settings}, Host("db-1", lambda text: text or "10.0.0.1"))
+    converted = convert({"node_name": "db-1", **settings}, HostFacts("db-1", lambda text: text or "10.0.0.1"))
     assert [each.loss for each in behaviour.differences(observed, converted, converted.agent)] == losses
 
 
@@ -144,7 +144,7 @@ def test_files_follow_consuls_unless_an_operator_has_edited_them() -> None:
 @pytest.mark.parametrize("edit", [("", ""), ("93600", "600"), ("literal_deletions = true\n", "")])
 def test_agent_file_of_an_earlier_release_changes_only_with_consuls_files(release: str, edit: tuple[str, str]) -> None:
     def wanted(settings: dict[str, Any], digests: dict[str, tuple[str, ...]]) -> list[File]:
-        converted = convert(settings, Host("alpha", lambda text: text or "10.0.0.1"))
+        converted = convert(settings, HostFacts("alpha", lambda text: text or "10.0.0.1"))
         consul: Any = SimpleNamespace(config=SimpleNamespace(definitions=[]), converted=converted)
         record: Any = SimpleNamespace(ticket=AGENTS, digests=digests)
         return prepare._wanted_files(record, consul)

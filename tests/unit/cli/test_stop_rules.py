@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordd.messages.client import ClusterHealth, ServerHealth, ServerInfo
 from coordd.types import ServerId
-from coordd_cli.members.stop_rules import Sample, Verdict, decide, too_small
+from coordd_cli.members.stop_rules import Sample, StopVerdict, decide, too_small
 from tests.unit.cli.support import Cli
 
 COMMIT = 100
@@ -39,7 +39,7 @@ def down(cluster: Sample, name: str) -> Sample:
     return reporting(seen(cluster, name, healthy=False, contact_ms=9000), name)
 
 
-def steady(name: str, cluster: Sample) -> Verdict:
+def steady(name: str, cluster: Sample) -> StopVerdict:
     return decide(name, {"": cluster}, {"": cluster})
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.errors import ConflictError, TimedOutError
 from coordd_cli.setup import cluster, consul_host, switch
-from coordd_cli.setup.migration import Process, Record
+from coordd_cli.setup.migration import MigrationRecord, Process
 from coordd_cli.setup.run import Run
 from coordd_cli.setup.tickets import AgentTicket
 
@@ -18,7 +18,9 @@ def switched_host(directory: Path, monkeypatch: pytest.MonkeyPatch, *, is_server
     """Replace the host's units with mocks, and return the mock that disables coordd."""
     (directory / "consul.json").write_text('{"bind_addr": "10.0.0.1"}')
     process = Process("consul.service", (f"-config-file={directory}/consul.json",), "/")
-    record = Record(AgentTicket("prod", ("alpha=10.0.0.1",), "key"), process, is_server, data_dir=str(directory))
+    record = MigrationRecord(
+        AgentTicket("prod", ("alpha=10.0.0.1",), "key"), process, is_server, data_dir=str(directory)
+    )
     monkeypatch.setattr(switch, "_decide", lambda _: ("leave", record))
     monkeypatch.setattr(switch, "_abandon", disable := Mock())
     monkeypatch.setattr(switch, "FOR_PEOPLE_S", 0.0)

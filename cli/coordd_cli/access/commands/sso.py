@@ -52,7 +52,7 @@ def setup(
 
     scopes = " ".join(scope).split() if scope else None
     ca_cert = admin.read_ca(Path(ca_file)) if ca_file else ca_file
-    admin.setup(call, method.Change(issuer, client_id, ttl, name_claim, groups_claim, scopes, ca_cert))
+    admin.setup(call, method.MethodChange(issuer, client_id, ttl, name_claim, groups_claim, scopes, ca_cert))
 
 
 @app.command("allow")

@@ -39,7 +39,7 @@ def read_ca(file: Path) -> str:
     return text
 
 
-def setup(call: Call, change: method.Change) -> None:
+def setup(call: Call, change: method.MethodChange) -> None:
     method.validate(change)
     if (old := _stored_method(call)) is not None and not method.is_browser_login(old):
         raise ConflictError(f"{_FOR_PROGRAMS}; move its users to a method with another name, and delete it")

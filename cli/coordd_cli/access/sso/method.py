@@ -21,7 +21,7 @@ _SCOPE = re.compile(r"[!#-\[\]-~]+")
 """RFC 6749, 3.3."""
 
 
-class Change(NamedTuple):
+class MethodChange(NamedTuple):
     """The options of `setup`. None keeps a setting, and an empty value restores its default."""
 
     issuer: str | None = None
@@ -49,7 +49,7 @@ def groups_claim_of(config: dict[str, Any]) -> str:
     return next((claim for claim, name in (config.get(LIST_MAPPINGS) or {}).items() if name == GROUPS), "")
 
 
-def validate(change: Change) -> None:
+def validate(change: MethodChange) -> None:
     """Raise ConfigError for an option that is invalid whatever the cluster has stored."""
     if change.issuer is not None and (not sso.is_secure(change.issuer) or {"?", "#"} & set(change.issuer)):
         raise ConfigError("invalid issuer: expected an https URL without a query, such as https://id.example.com")
@@ -62,7 +62,7 @@ def validate(change: Change) -> None:
             raise ConfigError(f"invalid --scope {scope!r}: expected ASCII without quotes and backslashes")
 
 
-def changed_method(old: AuthMethodInfo | None, change: Change) -> AclSetMethod:
+def changed_method(old: AuthMethodInfo | None, change: MethodChange) -> AclSetMethod:
     """Return the method with everything that `change` does not name kept. Raises: ConfigError, InvalidError."""
     if old is None and not (change.issuer and change.client_id):
         raise ConfigError("the first setup needs the provider: coordctl acl sso setup ISSUER --client-id ID")
@@ -88,7 +88,7 @@ def changed_method(old: AuthMethodInfo | None, change: Change) -> AclSetMethod:
     return AclSetMethod(sso.METHOD, old.kind, old.description, old.display_name, ttl_ms, old.locality, text)
 
 
-def _with_issuer(config: dict[str, Any], change: Change) -> dict[str, Any]:
+def _with_issuer(config: dict[str, Any], change: MethodChange) -> dict[str, Any]:
     """Return the configuration for the named issuer. Neither the keys nor the CA of a former one may vouch for it."""
     if change.issuer in (None, issuer_of(config)):
         return config

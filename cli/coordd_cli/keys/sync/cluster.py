@@ -12,7 +12,7 @@ from coordd_cli.core.connect import Link
 from coordd_cli.core.render import shortened
 from coordd_cli.keys import hidden_keys
 from coordd_cli.keys.key_writes import write_keys
-from coordd_cli.keys.sync.plan import Change
+from coordd_cli.keys.sync.plan import SyncChange
 
 _MAX_NAMED = 5
 """How many failed steps an error names."""
@@ -37,7 +37,7 @@ def read_listing(link: Link, prefix: str, desired: Iterable[str], *, prune: bool
 
 
 def apply(
-    link: Link, transactions: Sequence[Sequence[Change]], on_commit: Callable[[int], None] = lambda index: None
+    link: Link, transactions: Sequence[Sequence[SyncChange]], on_commit: Callable[[int], None] = lambda index: None
 ) -> None:
     """Commit the transactions in order, and pass each index to `on_commit`.
     Raises: the first error, with how much was applied before it."""
@@ -55,7 +55,7 @@ def apply(
             applied += len(changes)
 
 
-def commit(link: Link, changes: Sequence[Change]) -> int:
+def commit(link: Link, changes: Sequence[SyncChange]) -> int:
     """Write one batch of `split_into_transactions`, and return its index."""
     if changes[0].is_large and isinstance(put := changes[0].step().change, KvPut):
         return write_keys(link, [put])

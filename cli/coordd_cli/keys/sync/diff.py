@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from coordd_cli.core.documents import Document, text_or_base64
 from coordd_cli.core.render import visible
 from coordd_cli.keys.sync.matching import BoundedMatcher
-from coordd_cli.keys.sync.plan import Change, Plan
+from coordd_cli.keys.sync.plan import SyncChange, SyncPlan
 
 _SIGNS = {"create": "+", "update": "~", "delete": "-"}
 _MAX_INLINE = 60
@@ -22,7 +22,7 @@ _WORD = re.compile(r"\w+|\W")
 _LINE = re.compile(r"[^\n]*\n|[^\n]+")
 
 
-def change_document(change: Change) -> Document:
+def change_document(change: SyncChange) -> Document:
     old = None if change.old is None else change.old.value
     return {
         "key": change.key,
@@ -32,14 +32,14 @@ def change_document(change: Change) -> Document:
     }
 
 
-def change_lines(change: Change) -> Iterator[str]:
+def change_lines(change: SyncChange) -> Iterator[str]:
     """Yield printable lines: short values inline, other text as a unified diff, the rest by size."""
     yield from _value_lines(change)
     if change.old is not None and change.new is not None and change.flags not in (None, change.old.flags):
         yield f"    flags: {change.old.flags} -> {change.flags}"
 
 
-def _value_lines(change: Change) -> Iterator[str]:
+def _value_lines(change: SyncChange) -> Iterator[str]:
     old = None if change.old is None else change.old.value
     values = [value for value in (old, change.new) if value is not None]
     heading = f"{_SIGNS[change.action]} {visible(change.key)}"
@@ -112,7 +112,7 @@ def _is_text(value: bytes) -> bool:
         return False
 
 
-def summary(plan: Plan, *, applied: bool) -> str:
+def summary(plan: SyncPlan, *, applied: bool) -> str:
     counts = Counter[str](change.action for change in plan.changes)
     parts = [f"{counts[action]} {action}d" if applied else f"{counts[action]} to {action}" for action in _SIGNS]
     return f"{', '.join(parts) if plan.changes else 'no changes'}, {plan.unchanged} unchanged"

@@ -19,7 +19,7 @@ _STEP_BYTES = 64
 """An upper bound for the encoding of a step, without its key and value."""
 
 
-class Change(NamedTuple):
+class SyncChange(NamedTuple):
     """One key that differs. `old` is None if the key is created, and `new` if it is deleted."""
 
     key: str
@@ -50,8 +50,8 @@ class Change(NamedTuple):
         return Step(expect, KvPut(self.key, self.new, flags if self.flags is None else self.flags, cas=cas))
 
 
-class Plan(NamedTuple):
-    changes: list[Change]
+class SyncPlan(NamedTuple):
+    changes: list[SyncChange]
     """Writes in key order, then deletions in key order. In a move, each deletion follows its write."""
     unchanged: int
     kept: list[str]
@@ -76,12 +76,12 @@ def make_plan(
     prune: bool,
     keep: Container[str] = (),
     expiring: Container[str] = (),
-) -> Plan:
+) -> SyncPlan:
     """Compare the keys under one prefix. Keys in `keep` are not pruned. Keys in `expiring` are written even if they
     have the value, which removes their TTL. Raises: ConflictError if a held key would have to change."""
     pairs = {pair.key: pair for pair in current}
     writes = [
-        Change(key, pairs.get(key), value)
+        SyncChange(key, pairs.get(key), value)
         for key, value in sorted(desired.items())
         if key not in pairs or pairs[key].value != value or key in expiring
     ]
@@ -89,16 +89,16 @@ def make_plan(
         raise ConflictError(f"can't change keys that belong to a session, lease or lock: {shortened(', '.join(held))}")
     extra = sorted(pairs.keys() - desired.keys())
     deletions = [
-        Change(key, pairs[key], None) for key in extra if prune and key not in keep and not is_held(pairs[key])
+        SyncChange(key, pairs[key], None) for key in extra if prune and key not in keep and not is_held(pairs[key])
     ]
     kept = [key for key in extra if not prune or key in keep or is_held(pairs[key])]
-    return Plan(writes + deletions, len(desired) - len(writes), kept)
+    return SyncPlan(writes + deletions, len(desired) - len(writes), kept)
 
 
-def plan_import(writes: Iterable[KvPut]) -> list[Change]:
+def plan_import(writes: Iterable[KvPut]) -> list[SyncChange]:
     """Return the last write of each key. Large values come first, because each takes a transaction of its own, and
     only they need the watch history. Raises: InvalidError for a key that the servers would refuse."""
-    last = {write.key: Change(write.key, None, write.value, write.flags, is_blind=True) for write in writes}
+    last = {write.key: SyncChange(write.key, None, write.value, write.flags, is_blind=True) for write in writes}
     try:
         with_prefix("", dict.fromkeys(last, b""))
     except ConfigError as error:
@@ -110,10 +110,10 @@ def is_held(pair: KvPair) -> bool:
     return bool(pair.session) or records_holders(pair.flags)
 
 
-def split_into_transactions(changes: Iterable[Change]) -> list[list[Change]]:
+def split_into_transactions(changes: Iterable[SyncChange]) -> list[list[SyncChange]]:
     """Split the changes, in order, into as few transactions as the limits allow. A write stays with the
     deletion of its source."""
-    batches: list[list[Change]] = []
+    batches: list[list[SyncChange]] = []
     free = 0
     for unit in _inseparable(changes):
         size = sum(map(_size, unit))
@@ -125,8 +125,8 @@ def split_into_transactions(changes: Iterable[Change]) -> list[list[Change]]:
     return batches
 
 
-def _inseparable(changes: Iterable[Change]) -> Iterator[list[Change]]:
-    unit: list[Change] = []
+def _inseparable(changes: Iterable[SyncChange]) -> Iterator[list[SyncChange]]:
+    unit: list[SyncChange] = []
     for change in changes:
         if unit and (unit[-1].requires is None or unit[-1].requires.key != change.key):
             yield unit
@@ -136,14 +136,14 @@ def _inseparable(changes: Iterable[Change]) -> Iterator[list[Change]]:
         yield unit
 
 
-def _size(change: Change) -> int:
+def _size(change: SyncChange) -> int:
     if change.is_large:
         return MAX_TRANSACTION_BYTES
     condition = 0 if change.requires is None else len(change.requires.key.encode()) + _STEP_BYTES
     return len(change.key.encode()) + len(change.new or b"") + _STEP_BYTES + condition
 
 
-def atomicity_obstacle(transactions: Sequence[Sequence[Change]]) -> str:
+def atomicity_obstacle(transactions: Sequence[Sequence[SyncChange]]) -> str:
     """Return why these transactions need `--non-atomic`, or ""."""
     if len(transactions) <= 1:
         return ""

@@ -18,7 +18,7 @@ from coordd_cli.keys.sync.formats import FORMATS
 from coordd_cli.keys.sync.tree import leaves
 
 
-class Source(NamedTuple):
+class SyncSource(NamedTuple):
     """The content of a directory or a file. All names are relative to the prefix."""
 
     values: dict[str, bytes]
@@ -40,7 +40,7 @@ class Source(NamedTuple):
         return name
 
 
-def read_source(path: Path) -> Source:
+def read_source(path: Path) -> SyncSource:
     """Read and validate a directory or a file. Raises: ConfigError."""
     values: dict[str, bytes] = {}
     size = 0
@@ -65,7 +65,7 @@ def read_source(path: Path) -> Source:
         raise ConfigError(f"{path}: {shortened(error.object)} is not valid UTF-8") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from error
-    return Source(values, is_directory, directory.empty)
+    return SyncSource(values, is_directory, directory.empty)
 
 
 def _require_within(amount: int, limit: Limit) -> None:

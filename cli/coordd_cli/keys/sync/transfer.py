@@ -17,7 +17,7 @@ from coordd.errors import ConflictError, InvalidError
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.query import KvPair
 from coordd_cli.core.render import shortened
-from coordd_cli.keys.sync.plan import Change, Plan, is_held, split_into_transactions, with_prefix
+from coordd_cli.keys.sync.plan import SyncChange, SyncPlan, is_held, split_into_transactions, with_prefix
 
 
 class Transfer(NamedTuple):
@@ -74,7 +74,7 @@ def plan_transfer(
     skipped: Iterable[str],
     current: Iterable[KvPair],
     expiring: Container[str] = (),
-) -> Plan:
+) -> SyncPlan:
     """Compare the result of `select_sources` with the destination's `current` keys. Raises: ConflictError."""
     pairs = {pair.key: pair for pair in current}
     existing = sorted(pairs.keys() & sources.keys())
@@ -85,24 +85,26 @@ def plan_transfer(
     changes = []
     for key, source in sorted(sources.items()):
         if key not in same:
-            changes.append(Change(key, pairs.get(key), source.value, source.flags, requires=source))
+            changes.append(SyncChange(key, pairs.get(key), source.value, source.flags, requires=source))
         if transfer.is_move:
-            changes.append(Change(source.key, source, None, requires=pairs[key] if key in same else None))
+            changes.append(SyncChange(source.key, source, None, requires=pairs[key] if key in same else None))
     extra, protected = sorted(pairs.keys() - sources.keys()), set(map(transfer.counterpart, skipped))
     pruned = {key for key in extra if transfer.prune and key not in protected and not _is_exempt(pairs[key], expiring)}
-    changes += [Change(key, pairs[key], None) for key in extra if key in pruned]
-    return Plan(changes, len(same), [key for key in extra if key not in pruned])
+    changes += [SyncChange(key, pairs[key], None) for key in extra if key in pruned]
+    return SyncPlan(changes, len(same), [key for key in extra if key not in pruned])
 
 
-def inverse(changes: Iterable[Change]) -> list[Change]:
+def inverse(changes: Iterable[SyncChange]) -> list[SyncChange]:
     """Return the values and flags that the changed keys had."""
     return [
-        Change(change.key, None, change.old.value, change.old.flags) if change.old else Change(change.key, None, None)
+        SyncChange(change.key, None, change.old.value, change.old.flags)
+        if change.old
+        else SyncChange(change.key, None, None)
         for change in changes
     ]
 
 
-def fits_one_undo(changes: Sequence[Change]) -> bool:
+def fits_one_undo(changes: Sequence[SyncChange]) -> bool:
     """Return whether the changes and their inverse are one transaction each. Between several
     transactions, retention could drop the versions that an undo needs."""
     undo = inverse(changes)

@@ -11,7 +11,7 @@ from coordd_cli.keys import expiring_keys
 from coordd_cli.keys.sync import cluster
 from coordd_cli.keys.sync import transfer_reads as reads
 from coordd_cli.keys.sync.diff import change_document, change_lines, summary
-from coordd_cli.keys.sync.plan import Change, Plan, atomicity_obstacle, split_into_transactions
+from coordd_cli.keys.sync.plan import SyncChange, SyncPlan, atomicity_obstacle, split_into_transactions
 from coordd_cli.keys.sync.transfer import Transfer, plan_transfer, select_sources
 from coordd_cli.keys.sync.transfer_reads import resolve
 
@@ -77,7 +77,7 @@ def _resolve(call: Call, requested: Transfer, *, keep_slash: bool) -> Transfer:
     return transfer
 
 
-def _apply(call: Call, transactions: list[list[Change]]) -> int:
+def _apply(call: Call, transactions: list[list[SyncChange]]) -> int:
     """Commit the transactions, and return the last index. Raises: the first error, with how to continue."""
     indexes: list[int] = []
     try:
@@ -95,7 +95,7 @@ def _apply(call: Call, transactions: list[list[Change]]) -> int:
     return indexes[-1]
 
 
-def _note_left_out(call: Call, transfer: Transfer, plan: Plan, skipped: list[str], expiring: set[str]) -> None:
+def _note_left_out(call: Call, transfer: Transfer, plan: SyncPlan, skipped: list[str], expiring: set[str]) -> None:
     if held := [key for key in skipped if key not in expiring]:
         call.render.note(f"keys of a session, lease or lock are skipped: {shortened(', '.join(held))}")
     expiring_keys.note(call, "are skipped", expiring.intersection(skipped))
@@ -105,7 +105,7 @@ def _note_left_out(call: Call, transfer: Transfer, plan: Plan, skipped: list[str
         call.render.note(f"other keys under DEST are kept ({reason}): {shortened(', '.join(plan.kept))}")
 
 
-def _show(call: Call, transfer: Transfer, plan: Plan, details: dict[str, object], applied: bool) -> None:
+def _show(call: Call, transfer: Transfer, plan: SyncPlan, details: dict[str, object], applied: bool) -> None:
     if call.render.json:
         names = {"source": transfer.source, "destination": transfer.destination}
         changes = [{**change_document(change), "flags": change.flags} for change in plan.changes]

@@ -14,7 +14,7 @@ from coordd.processes.advice import command_line
 from coordd_cli.core.connect import Link
 from coordd_cli.keys import hidden_keys, leading_slash
 from coordd_cli.keys.sync import cluster
-from coordd_cli.keys.sync.plan import Change
+from coordd_cli.keys.sync.plan import SyncChange
 from coordd_cli.keys.sync.transfer import Transfer, fits_one_undo, inverse, reverse_is_atomic
 from coordd_cli.keys.versions import cluster as versions
 from coordd_cli.keys.versions import undo
@@ -60,7 +60,7 @@ def remaining_sources(link: Link, transfer: Transfer) -> list[str]:
     return []
 
 
-def will_have_versions(link: Link, transfer: Transfer, changes: Sequence[Change]) -> bool:
+def will_have_versions(link: Link, transfer: Transfer, changes: Sequence[SyncChange]) -> bool:
     """Return whether `kv undo` is expected to restore every change."""
     written = {change.key for change in changes if change.new is not None or not transfer.is_move}
     sides = written, {change.key for change in changes} - written
@@ -77,7 +77,7 @@ def _shared_prefix(keys: Collection[str]) -> str:
     return next((first[:index] for index, character in enumerate(first) if character != last[index]), first)
 
 
-def undo_by_versions(link: Link, connection: Sequence[str], index: int, changes: Sequence[Change]) -> str:
+def undo_by_versions(link: Link, connection: Sequence[str], index: int, changes: Sequence[SyncChange]) -> str:
     """Return the `kv undo` command, or "" unless it would restore exactly these changes. The command
     names no prefix: an undo of only the destination of a move would leave neither key."""
     with suppress(CoorddError):
@@ -112,7 +112,7 @@ def _command(words: list[str], connection: Sequence[str], names: list[str]) -> s
     return command_line(["coordctl", "kv", verb, *arguments])
 
 
-def _contents(changes: Sequence[Change]) -> dict[str, tuple[bytes | None, int]]:
+def _contents(changes: Sequence[SyncChange]) -> dict[str, tuple[bytes | None, int]]:
     return {change.key: (change.new, change.flags or 0) for change in changes}
 
 

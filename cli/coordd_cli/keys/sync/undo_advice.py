@@ -6,11 +6,11 @@ from coordd.errors import ConflictError, CoorddError
 from coordd.messages.key_versions import KeyVersions, ListVersions
 from coordd.processes.advice import shell_command
 from coordd_cli.core.connect import Link
-from coordd_cli.keys.sync.plan import Change, split_into_transactions
+from coordd_cli.keys.sync.plan import SyncChange, split_into_transactions
 from coordd_cli.keys.versions.cluster import read_for_advice
 
 
-def undo_advice(link: Link, datacenter: str, prefix: str, commits: Sequence[tuple[int, Sequence[Change]]]) -> str:
+def undo_advice(link: Link, datacenter: str, prefix: str, commits: Sequence[tuple[int, Sequence[SyncChange]]]) -> str:
     """Return a sentence with the commands, newest first, or "" if no change has a version."""
     total = sum(len(changes) for _, changes in commits)
     try:
@@ -26,14 +26,14 @@ def undo_advice(link: Link, datacenter: str, prefix: str, commits: Sequence[tupl
     return f"to undo {scope}: {'; '.join(commands)}" if commands else ""
 
 
-def _count_versions(link: Link, prefix: str, index: int, changes: Sequence[Change]) -> int:
+def _count_versions(link: Link, prefix: str, index: int, changes: Sequence[SyncChange]) -> int:
     page = read_for_advice(link, ListVersions(prefix, recurse=True, index=index, limit=1), KeyVersions)
     keys = {change.key for change in changes}  # a Raft group's index may equal that of an unrelated change
     return sum(1 + version.others for version in page.versions if version.key in keys and not page.is_incomplete)
 
 
-def _command(datacenter: str, prefix: str, index: int, changes: Sequence[Change]) -> str:
-    inverse = (Change(change.key, None, change.old.value if change.old else None) for change in changes)
+def _command(datacenter: str, prefix: str, index: int, changes: Sequence[SyncChange]) -> str:
+    inverse = (SyncChange(change.key, None, change.old.value if change.old else None) for change in changes)
     options = ["--non-atomic"] if len(split_into_transactions(inverse)) > 1 else []
     options += ["--datacenter", datacenter] if datacenter else []
     return shell_command("coordctl kv undo {} --index {}", [prefix] if prefix else [], [index, *options])

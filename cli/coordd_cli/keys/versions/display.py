@@ -8,7 +8,7 @@ from coordd.messages.query import KvPair
 from coordd_cli.core.documents import Document, text_or_base64
 from coordd_cli.core.render import shortened, visible
 from coordd_cli.keys.sync.diff import change_lines
-from coordd_cli.keys.sync.plan import Change
+from coordd_cli.keys.sync.plan import SyncChange
 
 _VERBS = {
     "initial": "had the value",
@@ -58,7 +58,7 @@ def diff_lines(version: KeyVersion) -> Iterator[str]:
         yield f"  {visible(version.key)}: the previous version is gone"
     if version.previous is not None or version.value is not None:
         old = pair(version.key, version.previous, version.previous_flags)
-        yield from (f"  {line}" for line in change_lines(Change(version.key, old, version.value, version.flags)))
+        yield from (f"  {line}" for line in change_lines(SyncChange(version.key, old, version.value, version.flags)))
 
 
 def pair(key: str, value: bytes | None, flags: int, modify_index: int = 0) -> KvPair | None:

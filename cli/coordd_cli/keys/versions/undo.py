@@ -17,13 +17,13 @@ from coordd.messages.query import KvPair
 from coordd.processes.advice import shell_command
 from coordd_cli.core.render import shortened
 from coordd_cli.keys.key_writes import records_holders
-from coordd_cli.keys.sync.plan import Change, Plan
+from coordd_cli.keys.sync.plan import SyncChange, SyncPlan
 from coordd_cli.keys.versions.display import pair
 
 
 class Undo(NamedTuple):
     change_index: int
-    plan: Plan
+    plan: SyncPlan
     """Its `kept` keys are those that rule 4 leaves out."""
     now_permanent: list[str]
 
@@ -51,14 +51,14 @@ def make_plan(versions: Iterable[KeyVersion], rewritten: Iterable[KvPair], *, is
             refused.setdefault(obstacle, []).append(key)
         else:
             now = pair(key, version.value, version.flags, version.modify_index)
-            changes.append(Change(key, now, version.previous, version.previous_flags))
+            changes.append(SyncChange(key, now, version.previous, version.previous_flags))
     if len(kept) == len(latest):
         refused["part of a session, lease or lock, or written with a TTL"] = kept
     if refused:
         reasons = "; ".join(f"{reason}: {shortened(', '.join(keys))}" for reason, keys in refused.items())
         raise ConflictError(f"nothing was changed; {reasons}{advice}")
     changes.sort(key=lambda change: change.new is None)
-    plan = Plan(changes, len(latest) - len(changes) - len(kept), kept)
+    plan = SyncPlan(changes, len(latest) - len(changes) - len(kept), kept)
     return Undo(version.index, plan, [change.key for change in changes if latest[change.key].was_ephemeral])
 
 

@@ -95,7 +95,7 @@ def restart(
     """
     _validate(id, arguments or [], abandon=abandon)
     _require_agent(call)
-    host, run = _Host(call), os.urandom(8).hex()
+    host, run = _BlockingHost(call), os.urandom(8).hex()
     options = Options(id, run, drain, within, command_timeout, min_healthy, tuple(ignore or ()), observe)
     if abandon:
         _complete(call, rolling_restart.abandon(host, options))
@@ -120,7 +120,7 @@ def _validate(id_: str, arguments: list[str], *, abandon: bool) -> None:
 
 def enable_maintenance(call: Call, id_: str, reason: str, wait_s: float) -> Ok:
     """Enable maintenance, and wait until the catalog has it. Raises: TimedOutError."""
-    host, deadline = _Host(call), time.monotonic() + wait_s
+    host, deadline = _BlockingHost(call), time.monotonic() + wait_s
     while (reply := call.link.local(SetMaintenance(id_, reason), Ok)).text:
         if time.monotonic() >= deadline:
             raise TimedOutError(f"maintenance is on at the agent, but the catalog does not know yet: {reply.text}")
@@ -132,17 +132,17 @@ def enable_maintenance(call: Call, id_: str, reason: str, wait_s: float) -> Ok:
 def wait_for_checks(call: Call, id_: str, wait_s: float) -> None:
     """Wait for new passing results of an instance's checks, or of all checks for an empty id."""
     _require_agent(call)
-    _poll_checks(call, _Host(call), id_, wait_s, accepts_failure=False)
+    _poll_checks(call, _BlockingHost(call), id_, wait_s, accepts_failure=False)
 
 
 def wait_for_results(call: Call, id_: str) -> None:
     """Wait until the checks of an instance in maintenance, or all checks for an empty id, are critical or
     have new results. An agent of 0.9 can't report that, and is not asked."""
     if _supports(call, SETTLED_CHECKS):
-        _poll_checks(call, _Host(call, is_quiet=not sys.stderr.isatty()), id_, WITHIN_S, accepts_failure=True)
+        _poll_checks(call, _BlockingHost(call, is_quiet=not sys.stderr.isatty()), id_, WITHIN_S, accepts_failure=True)
 
 
-def _poll_checks(call: Call, host: "_Host", id_: str, wait_s: float, *, accepts_failure: bool) -> None:
+def _poll_checks(call: Call, host: "_BlockingHost", id_: str, wait_s: float, *, accepts_failure: bool) -> None:
     deadline = time.monotonic() + wait_s
     for refresh in (True, False):
         waiting = rolling_restart.repeat(host, PollChecks(id_, refresh, accepts_failure), deadline)
@@ -160,7 +160,7 @@ def _supports(call: Call, feature: str) -> bool:
 
 
 def _complete(call: Call, steps: Coroutine[None, None, None], advice: str = "") -> None:
-    """Run a coroutine that never suspends, because its `_Host` blocks. Exit if it raises RestartError."""
+    """Run a coroutine that never suspends, because its `_BlockingHost` blocks. Exit if it raises RestartError."""
     try:
         with contextlib.suppress(StopIteration), progress.phase(""):
             steps.send(None)
@@ -174,7 +174,7 @@ def _complete(call: Call, steps: Coroutine[None, None, None], advice: str = "") 
         raise typer.Exit(ExitCode.DENIED) from error
 
 
-class _Host:
+class _BlockingHost:
     def __init__(self, call: Call, *, is_quiet: bool = False) -> None:
         self._call = call
         self._is_quiet = is_quiet or call.render.json

@@ -34,7 +34,7 @@ from coordd_cli.core.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import CommandTimer, print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
-    from coordd_cli.watching.changes import Change, Seen
+    from coordd_cli.watching.changes import ItemChange, Seen
 
 
 @command
@@ -188,7 +188,7 @@ class _Watch:
                 time.sleep(seconds)
 
     def _act(
-        self, index: int, changes: "list[Change]", items: list[object], follow: Callable[[], None] = lambda: None
+        self, index: int, changes: "list[ItemChange]", items: list[object], follow: Callable[[], None] = lambda: None
     ) -> bool:
         """Print the changes, or run the command. `follow` is called regularly while it runs."""
         if not self._arguments:
@@ -208,7 +208,7 @@ class _Watch:
             self._call.render.note(f"{error}, and will be run again")
         return error is None
 
-    def _print(self, index: int, change: "Change") -> None:
+    def _print(self, index: int, change: "ItemChange") -> None:
         if self._json:
             line = as_json({"index": index} | msgspec.to_builtins(change))
         else:

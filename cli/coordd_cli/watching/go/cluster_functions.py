@@ -15,7 +15,7 @@ from coordd.messages.query import CheckInfo, HealthEntry, KvPair, NodeInfo, Quer
 from coordd.messages.results import ServiceInfo, status_of
 from coordd.services.server_instances import SERVERS
 from coordd_cli.watching.go.go_template import TemplateError
-from coordd_cli.watching.go.go_values import HealthChecks, Record, ServiceRecord, Strings, to_text
+from coordd_cli.watching.go.go_values import GoStruct, HealthChecks, ServiceStruct, Strings, to_text
 from coordd_cli.watching.go.key_paths import clean_key
 from coordd_cli.watching.remote import AnyQuery, RemoteQuery
 from coordd_cli.watching.topology import JoinedDatacenters, ServerInstances
@@ -52,11 +52,11 @@ def cluster_functions(ask: Ask, about_agent: Callable[[str], str]) -> Mapping[st
     }
 
 
-def _not_empty(find: Callable[[str], list[Record]], ask: Callable[[str], Any]) -> Callable[[str], list[Record]]:
+def _not_empty(find: Callable[[str], list[GoStruct]], ask: Callable[[str], Any]) -> Callable[[str], list[GoStruct]]:
     """Make a function that raises an error for an empty result, so that the template's file stays
     as it is."""
 
-    def checked(prefix: str) -> list[Record]:
+    def checked(prefix: str) -> list[GoStruct]:
         pairs = find(prefix)
         if not pairs and ask(prefix) is not None:
             raise TemplateError(f"there are no keys that begin with {prefix!r}")
@@ -92,7 +92,7 @@ class _Cluster:
         joined = (info.name for info in (answer.joined if answer else ()) if info.up or not ignore_failing)
         return sorted((self._datacenter, *joined))
 
-    def service(self, name: str, *states: str) -> list[Record]:
+    def service(self, name: str, *states: str) -> list[GoStruct]:
         """Return the instances of `[TAG.]NAME[@DATACENTER][~NEAR][|STATES]`. Without states, these
         are the ones that are passing."""
         if not name:
@@ -115,12 +115,12 @@ class _Cluster:
         ]
         return sorted(fitting, key=lambda instance: (instance["Node"], instance["ID"]))
 
-    def services(self, place: str = "", *_: str) -> list[Record]:
+    def services(self, place: str = "", *_: str) -> list[GoStruct]:
         """Return the names of all services, with `@DATACENTER` those of another one."""
         datacenter = _split_datacenter(place)[1]
         answer = self._ask_in(datacenter, q.ListServices())
         services = ({SERVERS: ()} if self._servers(datacenter) else {}) | dict(answer.services if answer else ())
-        return [Record(Name=name, Tags=sorted(tags)) for name, tags in sorted(services.items())]
+        return [GoStruct(Name=name, Tags=sorted(tags)) for name, tags in sorted(services.items())]
 
     def _read_keys(self, query: type[q.KvGet | q.KvList], argument: str) -> tuple[str, Any]:
         """Return the path that was read, and its answer. As over HTTP, `a//b` means `a/b` unless
@@ -156,22 +156,22 @@ class _Cluster:
     def pairs(self, prefix: str) -> Any:
         return self._read_keys(q.KvList, prefix)[1]
 
-    def tree(self, prefix: str = "") -> list[Record]:
+    def tree(self, prefix: str = "") -> list[GoStruct]:
         """Return all keys with the prefix, except directory placeholders."""
         path, answer = self._read_keys(q.KvList, prefix)
         return [_pair(pair, path) for pair in (answer.pairs if answer else ()) if not pair.key.endswith("/")]
 
-    def ls(self, prefix: str = "") -> list[Record]:
+    def ls(self, prefix: str = "") -> list[GoStruct]:
         return [pair for pair in self.tree(prefix) if pair["Key"] and "/" not in pair["Key"]]
 
-    def nodes(self, place: str = "", *_: str) -> list[Record]:
+    def nodes(self, place: str = "", *_: str) -> list[GoStruct]:
         """Return all nodes, with `@DATACENTER[~NEAR]` those of another datacenter."""
         datacenter = _split_datacenter(place.partition("~")[0])[1]
         answer = self._ask_in(datacenter, q.ListNodes())
         nodes = sorted(answer.nodes if answer else (), key=lambda node: node.node)
         return [self._node(node, datacenter) for node in nodes]
 
-    def node(self, name: str = "") -> Record | None:
+    def node(self, name: str = "") -> GoStruct | None:
         """Return a node with its services. Without a name it is the agent's node."""
         path, datacenter = _split_datacenter(name)
         answer = self._ask_in(datacenter, q.NodeCatalog(path or self._about_agent("node")))
@@ -180,12 +180,12 @@ class _Cluster:
         entry = answer.entries[0]
         servers = (server.service for server in self._servers(datacenter) if server.node.node == entry.node.node)
         services = sorted((*entry.services, *servers), key=lambda info: (info.service.name, info.service.id))
-        return Record(
+        return GoStruct(
             Node=self._node(entry.node, datacenter), Services=[_service_of_node(service) for service in services]
         )
 
-    def _node(self, node: NodeInfo, datacenter: str) -> Record:
-        return Record(
+    def _node(self, node: NodeInfo, datacenter: str) -> GoStruct:
+        return GoStruct(
             ID=node.node_id,
             Node=node.node,
             Address=node.address,
@@ -201,9 +201,9 @@ def _split_datacenter(argument: str) -> tuple[str, str]:
     return _DATACENTER.sub("", argument).removeprefix("/"), suffix[1] if suffix else ""
 
 
-def _service_of_node(info: ServiceInfo) -> Record:
+def _service_of_node(info: ServiceInfo) -> GoStruct:
     service = info.service
-    return ServiceRecord(
+    return ServiceStruct(
         ID=service.id,
         Service=service.name,
         Tags=sorted(service.tags),
@@ -215,14 +215,14 @@ def _service_of_node(info: ServiceInfo) -> Record:
     )
 
 
-def _ports(info: ServiceInfo) -> dict[str, list[Record]]:
+def _ports(info: ServiceInfo) -> dict[str, list[GoStruct]]:
     ports = consul_ports(info.later)
-    return {"Ports": [Record(port) for port in ports]} if ports else {}
+    return {"Ports": [GoStruct(port) for port in ports]} if ports else {}
 
 
-def _instance(entry: HealthEntry) -> Record:
+def _instance(entry: HealthEntry) -> GoStruct:
     service, node, status = entry.service.service, entry.node, status_of(entry.checks)
-    return ServiceRecord(
+    return ServiceStruct(
         Node=node.node,
         NodeID=node.node_id,
         NodeAddress=node.address,
@@ -231,7 +231,7 @@ def _instance(entry: HealthEntry) -> Record:
         ServiceMeta=Strings(service.meta),
         Address=entry.address,
         ServiceTaggedAddresses={
-            name: Record(Address=address, Port=port) for name, (address, port) in service.tagged_addresses.items()
+            name: GoStruct(Address=address, Port=port) for name, (address, port) in service.tagged_addresses.items()
         },
         ID=service.id,
         Name=service.name,
@@ -239,14 +239,14 @@ def _instance(entry: HealthEntry) -> Record:
         Checks=HealthChecks(_checks(entry.checks), status),
         Status=status,
         Port=service.port,
-        Weights=Record(Passing=service.weight_passing, Warning=service.weight_warning),
+        Weights=GoStruct(Passing=service.weight_passing, Warning=service.weight_warning),
         **_ports(entry.service),
     )
 
 
-def _checks(checks: Iterable[CheckInfo]) -> list[Record]:
+def _checks(checks: Iterable[CheckInfo]) -> list[GoStruct]:
     return [
-        Record(
+        GoStruct(
             Node=info.node,
             CheckID=info.check.id,
             Name=info.check.name,
@@ -264,8 +264,8 @@ def _checks(checks: Iterable[CheckInfo]) -> list[Record]:
     ]
 
 
-def _pair(pair: KvPair, prefix: str) -> Record:
-    return Record(
+def _pair(pair: KvPair, prefix: str) -> GoStruct:
+    return GoStruct(
         Path=pair.key,
         Key=pair.key.removeprefix(prefix).lstrip("/"),
         Value=to_text(pair.value),

@@ -2,7 +2,7 @@
 
     Evaluation(parse("{{ len .Tags }}"), functions).text()
 
-A `Record` stands for a Go structure, and a dict for a map. A field that a structure lacks is an
+A `GoStruct` stands for a Go structure, and a dict for a map. A field that a structure lacks is an
 error, but a missing key of a map is only an empty value.
 """
 
@@ -28,7 +28,7 @@ from coordd_cli.watching.go.go_template import (
     Text,
     Value,
 )
-from coordd_cli.watching.go.go_values import HealthChecks, Record, ServiceRecord, Strings, shown, sorted_by_key
+from coordd_cli.watching.go.go_values import GoStruct, HealthChecks, ServiceStruct, Strings, shown, sorted_by_key
 from coordd_cli.watching.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
@@ -238,9 +238,9 @@ def _items(collection: Any) -> Iterator[tuple[Any, Any]]:
 def _field(value: Any, name: str) -> Any:
     if value is None:
         return None
-    if name == "Ports" and isinstance(value, ServiceRecord):
+    if name == "Ports" and isinstance(value, ServiceStruct):
         return value.get(name, [])
-    if isinstance(value, Record) and name not in value:
+    if isinstance(value, GoStruct) and name not in value:
         raise LookupError(f"there is no field {name}; there are {', '.join(value)}")
     if isinstance(value, Strings):
         return value.get(name, "")

@@ -19,11 +19,11 @@ from coordd.limits.nesting import check_json
 from coordd_cli.watching.template_limits import CONTAINERS, require_printable, require_size
 
 
-class Record(dict[str, Any]):
+class GoStruct(dict[str, Any]):
     """A Go structure. It has all its fields, so a missing one is an error."""
 
 
-class ServiceRecord(Record):
+class ServiceStruct(GoStruct):
     """A service. An empty `Ports` is omitted when the structure is printed, but can still be read."""
 
 
@@ -31,10 +31,10 @@ class Strings(dict[str, str]):
     """A Go map of strings. A missing key has the value ""."""
 
 
-class HealthChecks(list[Record]):
+class HealthChecks(list[GoStruct]):
     """The checks of an instance: a Go slice with the method `AggregatedStatus`."""
 
-    def __init__(self, checks: Iterable[Record], aggregated_status: str) -> None:
+    def __init__(self, checks: Iterable[GoStruct], aggregated_status: str) -> None:
         super().__init__(checks)
         self.aggregated_status = aggregated_status
 
@@ -280,7 +280,7 @@ def _json(value: Any, escaped: re.Pattern[str], line: str) -> Iterator[str]:
         case bool() | int():
             yield shown(value)
         case Mapping():
-            items = value.items() if isinstance(value, Record) else sorted_by_key(value.items())
+            items = value.items() if isinstance(value, GoStruct) else sorted_by_key(value.items())
             for number, (key, item) in enumerate(items):
                 yield ("," if number else "{") + inner
                 yield from _json(shown(key), escaped, "")

@@ -22,8 +22,8 @@ from coordd_cli.watching.go.cluster_functions import Ask, cluster_functions
 from coordd_cli.watching.go.go_template import TemplateError
 from coordd_cli.watching.go.go_toml import to_toml
 from coordd_cli.watching.go.go_values import (
+    GoStruct,
     JsonNumber,
-    Record,
     Strings,
     format_values,
     from_json,
@@ -91,13 +91,13 @@ _REFUSED: Mapping[str, str] = {
 # --- groups ---------------------------------------------------------------------------------------------------------------
 
 
-def _by_key(pairs: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Record]]:
+def _by_key(pairs: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, GoStruct]]:
     """Group keys by the first part of their names."""
-    groups: dict[str, dict[str, Record]] = {}
+    groups: dict[str, dict[str, GoStruct]] = {}
     for pair in pairs:
         first, slash, rest = pair["Key"].partition("/")
         if slash:
-            groups.setdefault(first, {})[rest] = Record(pair, Key=rest)
+            groups.setdefault(first, {})[rest] = GoStruct(pair, Key=rest)
     return groups
 
 
@@ -143,7 +143,7 @@ def _exploded(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     return tree
 
 
-def _scratch() -> Record:
+def _scratch() -> GoStruct:
     """Return the functions with which a template stores values under names while it is rendered."""
     kept: dict[str, Any] = {}
 
@@ -160,7 +160,7 @@ def _scratch() -> Record:
             values[key] = value
         return ""
 
-    return Record(
+    return GoStruct(
         Key=lambda name: name in kept,
         Get=kept.get,
         Set=put,

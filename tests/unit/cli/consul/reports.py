@@ -4,7 +4,7 @@ import json
 import re
 from typing import Any
 
-from coordd_cli.consul.conversion import Converted, Host, convert
+from coordd_cli.consul.conversion import Converted, HostFacts, convert
 from tests.unit.cli.consul.consul_settings import PAGE
 from tests.unit.cli.small_cluster import coordctl
 
@@ -28,7 +28,7 @@ def converted(dotted: dict[str, Any], **host: Any) -> Converted:
         for part in tables:
             table = table.setdefault(part, {})
         table[last] = value
-    return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
+    return convert(settings, HostFacts("h1", lambda text: text or "10.0.0.5", **host))
 
 
 def report_of(environment: dict[str, str], *arguments: object) -> dict[str, Any]:

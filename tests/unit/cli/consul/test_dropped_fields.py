@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordd.messages.command import Register
-from coordd_cli.consul.conversion import MISSING, Converted, Host, convert
+from coordd_cli.consul.conversion import MISSING, Converted, HostFacts, convert
 from coordd_cli.consul.dropped_fields import dropped_fields
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import OldState
@@ -25,7 +25,7 @@ def find_address(text: str) -> str:
 
 
 def converted(settings: dict[str, Any]) -> Converted:
-    return convert(settings, Host("h1", find_address))
+    return convert(settings, HostFacts("h1", find_address))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from coordd_cli.consul.config_files import read_directories
-from coordd_cli.consul.conversion import MISSING, Converted, Host, convert
+from coordd_cli.consul.conversion import MISSING, Converted, HostFacts, convert
 from tests.unit.cli.consul.recorded import TEAM
 from tests.unit.cli.consul.reports import DOCUMENTED, HTTPS, converted, report_of
 
@@ -77,7 +77,7 @@ def warned(result: Converted) -> set[str]:
 def test_typical_configuration_leaves_the_warnings_that_need_action(name: str) -> None:
     texts, expected = TYPICAL[name]
     settings = read_directories([], overrides=texts).settings
-    assert warned(convert(settings, Host("h1", lambda text: text or "10.0.0.5"))) == expected
+    assert warned(convert(settings, HostFacts("h1", lambda text: text or "10.0.0.5"))) == expected
 
 
 @pytest.mark.parametrize(

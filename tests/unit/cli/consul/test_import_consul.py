@@ -25,7 +25,7 @@ from coordd_agent.services.services_files import read_files
 from coordd_agent.settings import AgentSettings
 from coordd_cli.consul import snapshot_file
 from coordd_cli.consul.config_files import read_directories
-from coordd_cli.consul.conversion import DIFFERS, MISSING, TAKEN, Host, convert
+from coordd_cli.consul.conversion import DIFFERS, MISSING, TAKEN, HostFacts, convert
 from coordd_cli.consul.output_files import next_steps
 from coordd_cli.consul.settings import SETTINGS, setting_for
 from coordd_cli.consul.snapshot_file import from_file
@@ -60,7 +60,7 @@ def run(environment: dict[str, str]) -> Run:
 
 
 def converted(settings: Mapping[str, Any], **host: Any) -> Any:
-    return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
+    return convert(settings, HostFacts("h1", lambda text: text or "10.0.0.5", **host))
 
 
 def test_settings_table_matches_the_settings_and_the_manual() -> None:
@@ -391,7 +391,7 @@ def test_client_addr_may_mix_templates_and_addresses() -> None:
     private = "{{ GetPrivateIP }}"
 
     def listens(client_addr: str) -> Any:
-        host = Host("h1", lambda text: "10.0.0.5" if text in ("", private) else text)
+        host = HostFacts("h1", lambda text: "10.0.0.5" if text in ("", private) else text)
         http, dns = (convert({"client_addr": client_addr}, host).agent[key] for key in ("http", "dns"))
         addresses = [http["address"], *http.get("more_addresses", ())]
         assert [dns["address"], *dns.get("more_addresses", ())] == [
@@ -484,7 +484,7 @@ def test_host_without_a_detectable_address_gets_advice(environment: dict[str, st
     assert (done.returncode, load(AgentSettings, tmp_path / "agent.toml").address) == (0, "10.0.0.7"), done.stderr
     assert "it is not an IP address" in done.stdout
     with pytest.raises(ValueError, match="--address"):
-        convert({}, Host("h1", lambda text: find_address(text, [Interface("lo", "127.0.0.1")])))
+        convert({}, HostFacts("h1", lambda text: find_address(text, [Interface("lo", "127.0.0.1")])))
 
 
 def test_files_are_read_in_consuls_order_and_merged_by_its_rules(tmp_path: Path) -> None:

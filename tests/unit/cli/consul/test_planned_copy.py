@@ -12,7 +12,7 @@ from coordd.access.sealing import first_token
 from coordd_cli.consul.exact_copy import planned_copy
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import Key, OldState
-from coordd_cli.consul.state_changes import KINDS, Change
+from coordd_cli.consul.state_changes import KINDS, ImportChange
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.core.settings import resolve
 from tests.support.seeds import seeds
@@ -60,7 +60,7 @@ def leaves(value: Any) -> Iterator[tuple[Any, Any]]:
             yield value, key
 
 
-def refusals(outcomes: Iterable[Change]) -> list[tuple[str, str, str]]:
+def refusals(outcomes: Iterable[ImportChange]) -> list[tuple[str, str, str]]:
     return [(change.kind, change.name, change.reason) for change in outcomes if change.state == "refused"]
 
 

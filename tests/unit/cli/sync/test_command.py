@@ -11,7 +11,7 @@ from coordd.messages.client import Write
 from coordd.messages.command import Done, KvPut
 from coordd.messages.key_versions import EnableVersions
 from coordd_cli.keys.commands.sync import _apply
-from coordd_cli.keys.sync.plan import Change
+from coordd_cli.keys.sync.plan import SyncChange
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -94,7 +94,7 @@ def test_interrupted_sync_reports_its_changes_and_their_undo(error: BaseExceptio
     call.settings.datacenter = "dc2"
     call.link.client.ask.side_effect = [Done(7), error, AgentUnreachableError("refused")]
     with pytest.raises(type(error)) as raised:
-        _apply(call, "p/", [[Change("p/a", None, b"")], [Change("p/b", None, b"")]])
+        _apply(call, "p/", [[SyncChange("p/a", None, b"")], [SyncChange("p/b", None, b"")]])
     output = f"{raised.value} {call.render.note.call_args_list}"
     assert "coordctl kv undo p/ --index 7 --datacenter dc2" in output
     assert "may have been applied" in output

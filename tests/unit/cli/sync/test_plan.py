@@ -16,7 +16,14 @@ from coordd.state.keys import transactions
 from coordd.state.limits import Limits
 from coordd_cli.keys.sync.diff import change_lines
 from coordd_cli.keys.sync.matching import BoundedMatcher
-from coordd_cli.keys.sync.plan import MAX_KEY_BYTES, MAX_STEPS, Change, make_plan, split_into_transactions, with_prefix
+from coordd_cli.keys.sync.plan import (
+    MAX_KEY_BYTES,
+    MAX_STEPS,
+    SyncChange,
+    make_plan,
+    split_into_transactions,
+    with_prefix,
+)
 
 
 def pair(key: str, value: bytes = b"old", flags: int = 0, session: str = "") -> KvPair:
@@ -54,7 +61,7 @@ def test_limits_are_the_servers() -> None:
     [(0, 0, []), (256, 1, [256]), (257, 1, [256, 1]), (4, 500_000, [3, 1]), (256, 4200, [249, 7])],
 )
 def test_transactions_fit_the_limits(count: int, size: int, lengths: list[int]) -> None:
-    batches = split_into_transactions([Change("é" * 1024, None, bytes(size))] * count)
+    batches = split_into_transactions([SyncChange("é" * 1024, None, bytes(size))] * count)
     assert [len(batch) for batch in batches] == lengths
     for batch in batches:
         assert len(msgspec.msgpack.encode(Transaction(tuple(change.step() for change in batch)))) < MAX_COMMAND_BYTES
@@ -75,19 +82,19 @@ def test_transactions_fit_the_limits(count: int, size: int, lengths: list[int]) 
     ids=["inline", "binary", "long", "lines"],
 )
 def test_change_is_printed(old: bytes | None, new: bytes | None, lines: list[str]) -> None:
-    assert list(change_lines(Change("k", None if old is None else pair("k", old), new))) == lines
+    assert list(change_lines(SyncChange("k", None if old is None else pair("k", old), new))) == lines
 
 
 @pytest.mark.parametrize("count", [1, 30])
 def test_control_characters_are_escaped(count: int) -> None:
     text = "\x1b[2J\r\x9b\u202e\n"
-    assert all(line.isprintable() for line in change_lines(Change(text, None, text.encode() * count)))
+    assert all(line.isprintable() for line in change_lines(SyncChange(text, None, text.encode() * count)))
 
 
 def printed(old: list[str], new: list[str]) -> list[str]:
     """Return the lines of a unified diff, without the heading and the indentation."""
     before, after = ("".join(f"{line}\n" for line in lines).encode() for lines in (old, new))
-    return [line[4:] for line in change_lines(Change("k", pair("k", before), after))][1:]
+    return [line[4:] for line in change_lines(SyncChange("k", pair("k", before), after))][1:]
 
 
 @pytest.mark.parametrize("distinct", [2500, 3])

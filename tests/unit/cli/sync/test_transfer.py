@@ -52,7 +52,7 @@ def run_printed(cli: Cli, line: str) -> None:
 def before_each_commit(action: Callable[[], object]) -> Iterator[None]:
     commit = cluster.commit
 
-    def delayed(link: Link, changes: Sequence[plan.Change]) -> int:
+    def delayed(link: Link, changes: Sequence[plan.SyncChange]) -> int:
         action()
         return commit(link, changes)
 
@@ -161,7 +161,7 @@ def test_unknown_outcome_advises_a_preview(cli: Cli, server: SmallCluster) -> No
     put(server, "a/x")
     commit = cluster.commit
 
-    def lose_reply(link: Link, changes: Sequence[plan.Change]) -> int:
+    def lose_reply(link: Link, changes: Sequence[plan.SyncChange]) -> int:
         commit(link, changes)
         raise AgentUnreachableError("disconnected")
 
@@ -278,7 +278,7 @@ def check_concurrent_move(cli: Cli, server: SmallCluster, rng: random.Random, so
     links: list[Link] = []
     before, after, commit = dict[str, str](), dict[str, str](), cluster.commit
 
-    def racing(link: Link, changes: Sequence[plan.Change]) -> int:
+    def racing(link: Link, changes: Sequence[plan.SyncChange]) -> int:
         links[:] = [link]
         before.update(before or exported())
         write()

@@ -12,7 +12,7 @@ from coordd.messages.keyspace import KvEvent, KvPair
 from coordd_cli.core.documents import key_document
 from coordd_cli.core.files import replace_file
 from coordd_cli.watching import changes
-from coordd_cli.watching.changes import ITEMS, QUERIES, Change, changes_of, difference, fingerprints, items_of
+from coordd_cli.watching.changes import ITEMS, QUERIES, ItemChange, changes_of, difference, fingerprints, items_of
 from coordd_cli.watching.templates import ConsulTemplate, Template, _Functions
 from tests.unit.cli.support import instance
 
@@ -48,9 +48,9 @@ def test_difference_lists_added_changed_and_removed_items() -> None:
     before = fingerprints({"a": {"n": 1}, "b": {"n": 1}, "c": {"n": 1}})
     now = {"a": {"n": 1}, "b": {"n": 2}, "d": {"n": 1}}
     assert difference(before, now) == [
-        Change("changed", "b", {"n": 2}),
-        Change("removed", "c"),
-        Change("added", "d", {"n": 1}),
+        ItemChange("changed", "b", {"n": 2}),
+        ItemChange("removed", "c"),
+        ItemChange("added", "d", {"n": 1}),
     ]
     assert difference(fingerprints(now), now) == []
 
@@ -138,7 +138,7 @@ def test_history_changes_are_reported_like_differences() -> None:
             ("changed", "a/b"),
             ("removed", "c"),
         ]
-    assert changes_of(events, "a") == [Change("added", "a", key_document(new))]
+    assert changes_of(events, "a") == [ItemChange("added", "a", key_document(new))]
 
 
 def test_docs_list_the_template_functions() -> None:
