@@ -16,7 +16,7 @@ from coordd_agent.httpserver import tls
 from coordd_agent.listen_addresses import listen_addresses
 from coordd_agent.settings import DnsSettings, EtcdSettings, HttpSettings, TlsSettings
 from coordd_agent.settings_file import configuration_errors, read_settings, require_startable
-from coordd_cli.access.commands.certificates import create_authority, create_certificate
+from coordd_cli.access.certificates import create_authority, create_certificate
 from tests.correctness.sim.agents import http
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost

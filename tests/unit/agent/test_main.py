@@ -17,7 +17,7 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, SetMaintenance, UpdateTtlCheck
 from coordd_agent.main import main
-from coordd_cli.access.commands.certificates import create_authority, create_certificate
+from coordd_cli.access.certificates import create_authority, create_certificate
 from tests.support.pipes import full_pipe
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordd.errors import ConfigError, CoorddError
-from coordd_cli.access.commands.certificates import create_authority
+from coordd_cli.access.certificates import create_authority
 from coordd_cli.core import files
 from coordd_cli.core.files import replace_file
 from tests.support.mounts import OWN_MOUNTS

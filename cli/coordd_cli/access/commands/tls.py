@@ -31,7 +31,7 @@ def create_ca(
     days: Days = 1_825,
 ) -> None:
     """Create ca.pem, which clients need, and ca-key.pem, which must be kept secret."""
-    from coordd_cli.access.commands.certificates import create_authority
+    from coordd_cli.access.certificates import create_authority
 
     written = create_authority(folder, name, days)
     call.render.record({"certificate": str(written.certificate), "key": str(written.key)})
@@ -54,7 +54,7 @@ def create_cert(
 ) -> None:
     """Create NAME.pem and NAME-key.pem, signed by the CA in the same directory. An agent's certificate also covers
     localhost."""
-    from coordd_cli.access.commands.certificates import Written, create_certificate
+    from coordd_cli.access.certificates import Written, create_certificate
 
     authority = Written(folder / "ca.pem", folder / "ca-key.pem")
     names = [] if client else list(dict.fromkeys([name, "localhost", *(dns or ())]))

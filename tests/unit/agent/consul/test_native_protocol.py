@@ -51,7 +51,7 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer, connection_limit_reply
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
-from coordd_cli.access.commands.certificates import create_authority, create_certificate
+from coordd_cli.access.certificates import create_authority, create_certificate
 from tests.support.check_targets import refusing
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi

@@ -22,7 +22,7 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import HttpSettings, TlsSettings
-from coordd_cli.access.commands.certificates import create_authority, create_certificate
+from coordd_cli.access.certificates import create_authority, create_certificate
 from tests.support.ports import own_ports
 from tests.unit.agent.etcd.served import EtcdApi
 

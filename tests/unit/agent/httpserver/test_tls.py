@@ -17,7 +17,7 @@ from coordd_agent.httpserver import tls as tls_module
 from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.httpserver.tls import Certificates, warning
 from coordd_agent.settings import HttpSettings, TlsSettings
-from coordd_cli.access.commands.certificates import Written, create_authority, create_certificate
+from coordd_cli.access.certificates import Written, create_authority, create_certificate
 from tests.support.certificates import self_sign
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually

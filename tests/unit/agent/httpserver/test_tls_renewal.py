@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from coordd_agent.httpserver import tls
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import TlsSettings
-from coordd_cli.access.commands.certificates import Written, create_authority, create_certificate
+from coordd_cli.access.certificates import Written, create_authority, create_certificate
 from tests.support.waiting import TIMEOUT_S, eventually
 
 OLD, NEW = {"old.example"}, {"new.example"}

@@ -13,7 +13,7 @@ import dns.message
 import dns.query
 import dns.rcode
 
-from coordd_cli.access.commands.certificates import create_authority, create_certificate
+from coordd_cli.access.certificates import create_authority, create_certificate
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.support.processes import HOST, AgentProcess
 
