@@ -1,1 +1,1 @@
-"""Backup files: snapshots, continuous log archiving, and partial restore."""
+"""`coordctl backup`: snapshots, continuous log archiving, off-site copies, and full or partial restore."""

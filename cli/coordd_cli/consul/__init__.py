@@ -1,4 +1,4 @@
-"""Move from Consul to coordd, for `coordctl import consul`.
+"""Move from Consul to coordd, for `coordctl import consul` (`commands.py`) and `coordctl setup`.
 
 Three things are taken over from Consul:
 

@@ -1,5 +1,4 @@
-"""`coordctl import`: move from another system to coordd. `coordd_cli.consul` does the work for
-Consul."""
+"""`coordctl import consul`: the options and output. The package's docstring lists the steps."""
 
 import codecs
 import os

@@ -1,4 +1,7 @@
-"""The files that a setup writes, and the facts that it reads from them."""
+"""The files that `coordctl setup` writes on a host, and the facts that it reads from them.
+
+This module is in `core/` because `coordctl validate` and saved logins also recognize these files.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

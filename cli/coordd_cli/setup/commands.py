@@ -1,4 +1,4 @@
-"""`coordctl setup`: install a cluster with one command on each host. `coordd_cli/setup/` has the contract."""
+"""`coordctl setup`: install a cluster with one command on each host. The package's docstring is the contract."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal

@@ -1,1 +1,1 @@
-"""Following the cluster, for `coordctl watch` and `coordctl template`."""
+"""`coordctl watch` and `coordctl template`: subscriptions, handlers, and templates in Jinja or Go (`go/`)."""

@@ -1,1 +1,1 @@
-"""Commands for tokens and policies, the key pairs of servers, and certificates."""
+"""The commands `acl`, `login`, `logout`, `keygen` and `tls`."""

@@ -6,7 +6,7 @@ A login has four steps:
 2. `browser.py` gets an ID token from the provider. `oidc.py` decides what is sent and accepted,
    `provider.py` sends the requests, and `callback.py` waits for the browser.
 3. `tokens.py` exchanges the ID token for an ACL token.
-4. `saved.py` stores that token, and decides which later commands use it.
+4. `core/saved_login.py` stores that token, and decides which later commands use it.
 
 For `acl sso`, `method.py` builds the auth method, and `groups.py` the role and binding rule of each group.
 """

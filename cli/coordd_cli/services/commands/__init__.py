@@ -1,1 +1,1 @@
-"""Commands that register services and checks, and resolve their names."""
+"""The commands `services`, `checks` and `resolve`, and the drains of `maint`."""
