@@ -15,11 +15,11 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.command import Done
 from coordd_cli.consul import exact_copy
 from coordd_cli.consul.dropped_fields import dropped_fields
-from coordd_cli.consul.exact_copy import NODES, Source
+from coordd_cli.consul.exact_copy import NODES, CopySource
 from coordd_cli.consul.losses import monitor_warnings, not_imported
 from coordd_cli.consul.source_permissions import OldPermissions
 from coordd_cli.consul.source_state import ConsulApi, OldState
-from coordd_cli.consul.state_changes import Change
+from coordd_cli.consul.state_changes import ImportChange
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.core import layout, progress
 from coordd_cli.core.connect import Link
@@ -28,7 +28,7 @@ from coordd_cli.core.render import listed, shortened
 from coordd_cli.core.settings import Resolved
 from coordd_cli.setup import cluster, consul_host, host, migration, plan, prepare
 from coordd_cli.setup.consul_host import Consul
-from coordd_cli.setup.migration import ACCESSOR, Record
+from coordd_cli.setup.migration import ACCESSOR, MigrationRecord
 from coordd_cli.setup.run import FOR_DAEMONS_S, FOR_PEOPLE_S, NotYetError, Run
 from coordd_cli.setup.states import START_AGAIN, decide, not_first_host
 
@@ -37,7 +37,7 @@ _GO_BACK = "run `coordctl setup switch --back` on Consul's other servers"
 
 class _Import(NamedTuple):
     run: Run
-    record: Record
+    record: MigrationRecord
     consul: Consul
     consul_token: str
     link: Link
@@ -62,24 +62,24 @@ def import_state(run: Run, read_consul_token: Callable[[], str], *, drops_auth_m
         if stage == "final":
             run.say("The migration is final, so nothing is imported again.")
         else:
-            if is_killed and not record.other_servers and not run.dry_run:  # its settings may exist only while it runs
+            is_copied = stage == "copied"
+            is_interrupted = is_killed or (is_copied and not consul_host.is_running(record.process.unit))
+            # A single server may have taken writes since the comparison, and its settings may exist only while it runs.
+            if is_interrupted and not record.other_servers and not run.dry_run:
                 consul_host.start(run, consul_host.remembered(record))
             consul = consul_host.read_consul(prepare.current_process(record), skips_missing=is_killed)
             target = cluster.settings_for(ticket, token, FOR_DAEMONS_S)
             job = _Import(run, record, consul, read_consul_token(), link, target)
-            _import(job, is_copied=stage == "copied", is_killed=is_killed, drops_auth_methods=drops_auth_methods)
+            _import(job, is_copied=is_copied, is_interrupted=is_interrupted, drops_auth_methods=drops_auth_methods)
     run.result["finished"] = stage == "final" or not run.dry_run
 
 
-def _import(job: _Import, *, is_copied: bool, is_killed: bool, drops_auth_methods: bool) -> None:
+def _import(job: _Import, *, is_copied: bool, is_interrupted: bool, drops_auth_methods: bool) -> None:
     run, unit = job.run, job.consul.process.unit
     is_switching = is_copied and not _all_answer(job.record.other_servers)
-    is_interrupted = is_killed or (is_copied and not consul_host.is_running(unit))
     if run.dry_run and (is_switching or is_interrupted):
         run.say("The state is copied, and the switch has begun. This command would continue it.")
         return
-    if is_interrupted and not job.record.other_servers:  # a single server may have taken writes since the comparison
-        consul_host.start(run, job.consul)
     if not is_switching:
         if (record := _check_and_copy(job, drops_auth_methods)) is None:
             return
@@ -103,7 +103,7 @@ def _all_answer(servers: Mapping[str, str]) -> bool:
     return all(map(cluster.answers, servers.values()))
 
 
-def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
+def _check_and_copy(job: _Import, drops_auth_methods: bool) -> MigrationRecord | None:
     """Return the record with Consul's other servers, or None in a dry run."""
     run = job.run
     with job.consul.connect(run, job.consul_token) as api:
@@ -128,7 +128,7 @@ def _check_and_copy(job: _Import, drops_auth_methods: bool) -> Record | None:
     return record
 
 
-def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader: bool) -> Source:
+def _read(job: _Import, api: ConsulApi, servers: Collection[str], *, has_leader: bool) -> CopySource:
     with progress.phase("reading Consul's state"):
         source = exact_copy.read_source(api, servers, has_leader=has_leader)
     if source.state.has_acl and not OldPermissions(source.state).sees_all(job.consul_token):
@@ -173,11 +173,11 @@ def _check(job: _Import, old: OldState, has_peers: bool, drops_auth_methods: boo
     run.say(f"Consul has these objects: {', '.join(f'{kind} {count:,}' for kind, count in counts.items())}.")
 
 
-def _refused(outcomes: Iterable[Change]) -> list[str]:
+def _refused(outcomes: Iterable[ImportChange]) -> list[str]:
     return [f"{_label(change)}: {change.reason}" for change in outcomes if change.state == "refused"]
 
 
-def _label(change: Change) -> str:
+def _label(change: ImportChange) -> str:
     return f"{change.name} ({'nodes' if change.kind == NODES else change.kind})"
 
 
