@@ -254,11 +254,13 @@ def _build_state(path: Path, backup: Backup, planned: Plan, configuration: Confi
     meta, start = backup.first.meta, planned.first_index
     term, now = meta.term + 1, max(time.time_ns(), planned.time)
     total = sum(sum(archive.meta.rows.values()) for archive in (backup.first, *backup.groups.values()))
+    # During an upgrade, a group can be above its root cluster.
+    level = max(archive.meta.feature_level for archive in (backup.first, *backup.groups.values()))
     position = MetaRow(META, start, term, now, topic_floor=start)
     with closing(_load(path, backup.first, _PRELOADED, position)) as machine:
         machine.apply(start + 1, [(term, encode_configuration(configuration))])
         # Below that level, etcd's passwords would not survive the new cluster id.
-        _apply(machine, RaiseFeatureLevel(term, max(meta.feature_level, int(levels.STORED_PASSWORD_SALT))))
+        _apply(machine, RaiseFeatureLevel(term, max(level, int(levels.STORED_PASSWORD_SALT))))
         _apply(machine, BeginRestore(offline_id(now), meta.info))
         count = done = 0
         for count, chunk in enumerate(_chunks(backup, "", ShardMap()), 1):

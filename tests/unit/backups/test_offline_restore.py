@@ -49,8 +49,9 @@ def lost_state(level: int = levels.SUPPORTED) -> StateHarness:
     return state
 
 
-def backup_of(state: StateHarness, *, whole: bool = True) -> Backup:
+def backup_of(state: StateHarness, *, whole: bool = True, groups: tuple[GroupArchive, ...] = ()) -> Backup:
     writer = ArchiveWriter(io.BytesIO())
+    writer.groups = groups
     with closing(export_of(state.machine, whole=whole)) as export:
         while chunk := export.next():
             writer.add(chunk, other=export.other)
@@ -101,6 +102,17 @@ def test_holders_lose_their_locks_after_a_delay(tmp_path: Path, level: int, whol
         state.tick(60)
         state.done(take_key)
         assert state.grant(take_lock).token > old.token
+
+
+def test_group_above_the_level_of_its_root_cluster_is_restored(tmp_path: Path) -> None:
+    """A group's leader raises an old level by itself, while a leader of 0.9 may still hold the root cluster."""
+    group, settings = lost_state(), settings_in(tmp_path)
+    date = group.time + YEAR
+    group.done(c.KvPut("g/ttl", b"x", ttl_ms=60_000, expires_at=date))
+    root = backup_of(lost_state(levels.KEY_EXPIRY - 1), groups=(GroupArchive("g", "id", ("g/",), size=1),))
+    restore(settings, Backup(root.first, {"g": backup_of(group).first}), "")
+    with restored_state(settings) as state:
+        assert state.value(KvGet("g/ttl", with_expiry=True)).expires_at == date
 
 
 def test_initial_acl_secures_a_backup_without_access_control(tmp_path: Path) -> None:
