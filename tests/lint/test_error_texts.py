@@ -12,6 +12,10 @@ from typing import TypeAlias
 
 import pytest
 
+from coordd.messages import reasons
+from tests.reference.python import REASONS_BY_ERROR
+from tests.support.error_texts import REASONS
+
 ROOT = Path(__file__).parents[2]
 ALLOWED = {
     # A library's exception has the detail only in its text.
@@ -204,3 +208,11 @@ def test_no_function_matches_on_the_text_of_an_error() -> None:
 def test_no_conversion_drops_the_reason() -> None:
     places = [place for kind, function, place in _in_source() if kind == "drops" and function not in CONVERTERS]
     assert not places, "use `reasons.error_of`, `reasons.reply_of` or `errors.reworded`"
+
+
+def test_documented_reasons_exist_with_their_class() -> None:
+    of_state = {(f"{type(reason).__name__}Error", reason.name) for reason in REASONS}
+    documented = {(kind, name) for kind, names in REASONS_BY_ERROR.items() for name in names.split()}
+    assert {name for _, name in documented - of_state} <= {
+        name for name, value in vars(reasons).items() if value == name
+    }

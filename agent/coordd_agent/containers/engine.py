@@ -34,7 +34,7 @@ from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, suspend_service
 from coordd_agent.settings import ContainerSettings
 
-log = logging.getLogger("coordd_agent.services.container_engine")  # /v1/agent/monitor shows this name
+log = logging.getLogger(__name__)
 
 LIST_INTERVAL_S = 10.0
 _MAX_LIST_INTERVAL_S = 120.0

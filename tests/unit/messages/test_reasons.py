@@ -12,7 +12,6 @@ from coordd.messages.client import Error, Reply, Written
 from coordd.messages.codec import decode_reply, encode_reply
 from coordd.messages.command import Failure
 from coordd.messages.results import StepError
-from tests.reference.python import REASONS_BY_ERROR
 from tests.support.error_texts import REASONS
 
 OTHERS = {name for name, value in vars(reasons).items() if value == name}
@@ -20,12 +19,6 @@ OTHERS = {name for name, value in vars(reasons).items() if value == name}
 
 def test_reasons_of_the_state_and_the_others_have_different_names() -> None:
     assert not OTHERS & {reason.name for reason in REASONS}
-
-
-def test_documented_reasons_exist_with_their_class() -> None:
-    of_state = {(f"{type(reason).__name__}Error", reason.name) for reason in REASONS}
-    documented = {(kind, name) for kind, names in REASONS_BY_ERROR.items() for name in names.split()}
-    assert {name for _, name in documented - of_state} <= OTHERS
 
 
 def test_reason_is_not_inferred_from_the_text() -> None:
