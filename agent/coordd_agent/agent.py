@@ -19,7 +19,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.host_proofs import mark_of
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.check import CheckSpec
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
@@ -185,8 +185,8 @@ class Agent:
             log.warning("all configured servers were replaced; discarding previously discovered servers")
         return saved, identity
 
-    def _make_client(self, remembered: Mapping[str, str]) -> AsyncClient:
-        client = AsyncClient(
+    def _make_client(self, remembered: Mapping[str, str]) -> ClusterConnection:
+        client = ClusterConnection(
             self._configured_servers.items(),
             token=self._tokens.agent,
             name=f"agent {self._host.node.name}",

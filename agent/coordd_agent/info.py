@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field
 
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.messages.client import Info
 from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
 from coordd.processes.resource_usage import ResourceUsage
@@ -41,7 +41,7 @@ VERSION = version()
 class Metrics:
     node: str
     dns: DnsSettings
-    client: AsyncClient
+    client: ClusterConnection
     guard: ClusterGuard
     join_check: JoinCheck
     heartbeats: Heartbeats

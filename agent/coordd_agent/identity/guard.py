@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping
 
 from coordd.backoff import Backoff
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.connections.links import Connector
 from coordd.client.protocol.admission import Candidates
 from coordd.errors import CoorddError, StorageError
@@ -32,7 +32,7 @@ _UNKNOWN = "unknown"
 class ClusterGuard:
     def __init__(
         self,
-        client: AsyncClient,
+        client: ClusterConnection,
         persistence: Persistence,
         configured: Mapping[str, str],
         connector: Connector,
@@ -119,7 +119,8 @@ class ClusterGuard:
         """Wait until another cluster has access control, and accept it."""
         await asyncio.sleep(_GRACE_S)
         backoff = Backoff(_MIN_RETRY_S, _MAX_RETRY_S)
-        with contextlib.closing(AsyncClient(servers.items(), timeout=_TIMEOUT_S, connector=self._connector)) as probe:
+        probe = ClusterConnection(servers.items(), timeout=_TIMEOUT_S, connector=self._connector)
+        with contextlib.closing(probe):
             probe.cluster_id = cluster_id
             probe.accept_clusters(())  # or the agent's own cluster could return and answer in its place
             while not (has_acl := await _has_access_control(probe)):
@@ -142,7 +143,7 @@ class ClusterGuard:
             log.error("%s", problem)
 
 
-async def _has_access_control(client: AsyncClient) -> bool | None:
+async def _has_access_control(client: ClusterConnection) -> bool | None:
     """Return the result of a linearizable read, or None if there is none."""
     try:
         rules = (await client.read(ResolveToken())).value

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 
 from coordd.backoff import Backoff
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.connections.links import Connector
 from coordd.errors import CoorddError
 from coordd.messages.client import ServerInfo, Servers, ServersRequest
@@ -22,7 +22,7 @@ _MIN_RETRY_S, _MAX_RETRY_S = 5.0, 600.0
 
 
 class JoinCheck:
-    def __init__(self, client: AsyncClient, seeds: Mapping[str, str], connector: Connector) -> None:
+    def __init__(self, client: ClusterConnection, seeds: Mapping[str, str], connector: Connector) -> None:
         self.problem = ""
         self._client = client
         self._seeds = seeds
@@ -53,7 +53,7 @@ class JoinCheck:
         addresses = (address for member in members for address in (member.client_address, member.client_name))
         if not members or _hosts(self._seeds) & _hosts(addresses):
             return ""
-        with contextlib.closing(AsyncClient(self._seeds.items(), connector=self._connector)) as probe:
+        with contextlib.closing(ClusterConnection(self._seeds.items(), connector=self._connector)) as probe:
             reached = await _cluster_id(probe)
         own = self._client.cluster_id
         if reached == own:
@@ -73,7 +73,7 @@ class JoinCheck:
         )
 
 
-async def _cluster_id(client: AsyncClient) -> str | None:
+async def _cluster_id(client: ClusterConnection) -> str | None:
     """Return the id of the cluster that the client reaches, or None if no server responds."""
     try:
         reply = await client.request(ServersRequest(), timeout=_TIMEOUT_S)

@@ -12,9 +12,8 @@ import os
 import random
 import threading
 import weakref
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
-from types import MappingProxyType
 from typing import Self, TypeVar
 
 from coordd.client import request_types, settings
@@ -25,19 +24,16 @@ from coordd.client.arguments import as_label
 from coordd.client.connections import forks
 from coordd.client.connections.links import AllLinks, Connector
 from coordd.client.freshness import Freshness
-from coordd.client.protocol.admission import Candidates
 from coordd.client.protocol.call_errors import abandoned_error
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
 from coordd.client.protocol.requests import start_request
-from coordd.client.protocol.uploads import MEDIUM_BYTES
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import CoorddError, TransportError
-from coordd.messages.client import Body, ReplyBody, ServerInfo, View, Write
+from coordd.messages.client import ReplyBody, View
 from coordd.messages.query import Query
-from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.security import generate
 
@@ -53,10 +49,6 @@ class AsyncClient(AsyncRequests):
     - `agent`: the socket path of the local agent, instead of `servers`.
     - `token_file`: a file with the token, instead of `token`. The client follows changes of the file.
     - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
-    - `on_servers`: called with the known servers whenever they change.
-    - `on_members`: called with `cluster_members` whenever they or their leader change.
-    - `other_keys`: fallback public keys by numeric address, tried if a server rejects the key in
-      `servers`.
     - `cleanup_timeout`: the seconds for which the end of the client's `async with` block waits for
       cancelled tasks to release their locks.
     - `connector`: opens the connections; for simulations.
@@ -74,9 +66,6 @@ class AsyncClient(AsyncRequests):
         timeout: float = settings.DEFAULT_TIMEOUT_S,
         name: str = "",
         datacenter: str = "",
-        on_servers: Callable[[Mapping[str, str]], None] | None = None,
-        on_members: Callable[[tuple[ServerInfo, ...]], None] | None = None,
-        other_keys: Mapping[str, str] = MappingProxyType({}),
         connector: Connector = Connection,
         cleanup_timeout: float = 2.0,
     ) -> None:
@@ -90,21 +79,14 @@ class AsyncClient(AsyncRequests):
             rng=random.SystemRandom(),
             token=token,
             name=as_label(name),
-            other_keys={**settings.shadowed_keys(servers), **other_keys},
+            other_keys=settings.shadowed_keys(servers),
             datacenter=datacenter,
             rotation=settings.token_rotation(token, token_file),
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
         self._datacenter = datacenter
-        self._on_servers = on_servers
-        self._on_members = on_members
-        self.on_candidates: Callable[[], None] = lambda: None
-        """Called when `candidate_clusters` has changed."""
-        self._candidates = core.admission.candidates
-        self._members: tuple[ServerInfo, ...] = ()
         self._connector = connector
-        self._known: Mapping[str, str] = {}
         self._context: Context | None = None
         self._links: AllLinks | None = None
         self._finalizer: weakref.finalize[[], AsyncClient] | None = None
@@ -170,81 +152,6 @@ class AsyncClient(AsyncRequests):
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers."""
         return frozenset(self._core.root.servers.up)
-
-    @property
-    def is_registered(self) -> bool:
-        """Whether the servers know this client, so that a deduplicated write needs no registration first."""
-        return bool(self._core.root.registration)
-
-    @property
-    def cluster_members(self) -> tuple[ServerInfo, ...]:
-        """The cluster's servers, as they were last announced. Empty at first, and behind an agent."""
-        return self._core.root.servers.members
-
-    @property
-    def cluster_members_index(self) -> tuple[int, int]:
-        """Return a value that orders the `cluster_members` of one cluster: a newer list has a higher one."""
-        return self._core.root.servers.list_index
-
-    @property
-    def leader_term(self) -> int:
-        """The Raft term of the last leader that the servers have announced, or 0."""
-        return self._core.root.servers.term
-
-    @property
-    def unreachable_leaders(self) -> list[str]:
-        """Addresses of the leaders, of the cluster or its Raft groups, that this client reaches only
-        through followers."""
-        return self._core.detoured_leaders
-
-    @property
-    def forwarded_requests(self) -> int:
-        """Count the requests that a follower has answered on behalf of its leader."""
-        return self._core.forwarded_requests
-
-    @property
-    def has_used_groups(self) -> bool:
-        """Return whether any request has gone to a Raft group. If not, all revisions are the root cluster's."""
-        return self._core.has_used_groups
-
-    @property
-    def watchdog_restarts(self) -> int:
-        """Count the subscriptions that were restarted because they lagged while a server was current."""
-        return self._core.watchdog_restarts
-
-    @property
-    def cluster_id(self) -> str:
-        """The cluster id, or "" until a server has reported it. Set it to the id saved from an
-        earlier run to keep a single server of another cluster from being trusted."""
-        return self._core.root.servers.cluster_id
-
-    @cluster_id.setter
-    def cluster_id(self, cluster_id: str) -> None:
-        self._core.root.servers.cluster_id = cluster_id
-
-    @property
-    def foreign_cluster_id(self) -> str:
-        """Return the id of another cluster that answers in place of `cluster_id`, or "". The client uses a
-        recovered cluster at once, but switches to it only when most of its seeds lead there."""
-        return self._core.root.admission.foreign_cluster
-
-    def accept_clusters(self, cluster_ids: Collection[str] | None) -> None:
-        """Send requests only to servers that have reported `cluster_id` or, while none of those
-        responds, one of these ids. None, the default, accepts any cluster that replaces the client's own."""
-        self._core.accept_clusters(None if cluster_ids is None else frozenset(cluster_ids), settings.clock())
-        self._run_soon()
-
-    @property
-    def candidate_clusters(self) -> Candidates:
-        """Return the clusters that respond in place of the client's own, and that `accept_clusters` excludes.
-        Each id has the servers that have reported it, as address → public key."""
-        return self._core.root.admission.candidates
-
-    def also_ask(self, servers: Mapping[str, str]) -> None:
-        """Add servers of the cluster, as numeric address → public key. They are used until a server
-        has sent the list of all servers."""
-        self._core.root.servers.remember(servers)
-        self._run_soon()
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError. A pending
@@ -312,30 +219,6 @@ class AsyncClient(AsyncRequests):
         cancelled request may still take effect."""
         return self._begin().create_task(self.ask(ask))
 
-    def send(self, body: Body, *, token: str, timeout: float) -> "asyncio.Future[ReplyBody]":
-        """Start a request and return a future for its reply, without the cost of a task. A write
-        gets a sequence number if it has none, so that it can be retried. Raises: BusyError,
-        TransportError."""
-        future: asyncio.Future[ReplyBody] = self._begin().create_future()
-        self._submit(body, future, token, timeout)
-        return future
-
-    def post(self, body: Body, then: Callable[[ReplyBody | CoorddError], None], *, token: str, timeout: float) -> None:
-        """Like `send`, but call `then` with the reply or error, which saves a loop iteration.
-        Raises: BusyError or TransportError, in which case `then` is never called."""
-        self._begin()
-        self._submit(body, then, token, timeout)
-
-    def _submit(self, body: Body, context: object, token: str, timeout: float) -> None:
-        now, numbered = settings.clock(), type(body) is Write and not body.client
-        call = self._core.root.new_call(
-            body, now, timeout=timeout, numbered=numbered, or_once=True, token=token, context=context
-        )
-        if numbered and call.size >= MEDIUM_BYTES:  # a chunk of a restore is hedged late
-            call.patience += request_types.relay(body, token, timeout).wait
-        self._core.start(call, now)
-        self._run_soon()
-
     async def subscribe(
         self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
     ) -> AsyncGenerator[View]:
@@ -367,25 +250,6 @@ class AsyncClient(AsyncRequests):
             self._core.unsubscribe(subscription, settings.clock())
             if not self._closed:
                 self._run_soon()
-
-    def listen(
-        self, query: Query, then: Callable[[Delta | View | CoorddError], None], *, token: str
-    ) -> Callable[[], None]:
-        """Subscribe to a query's deltas at the leader, and return a function that unsubscribes.
-
-        `then` gets each delta, before the replies that arrive with it, or the error that ends the
-        subscription. A server without deltas sends views. Raises: BusyError, TransportError.
-        """
-        self._begin()
-        subscription = self._core.subscribe(query, settings.clock(), token=token, context=then, raw=True)
-        self._run_soon()
-
-        def unsubscribe() -> None:
-            subscription.context = None
-            self._core.unsubscribe(subscription, settings.clock())
-            self._run_soon()
-
-        return unsubscribe
 
     # --- on the loop -------------------------------------------------------------------------------------------------
 
@@ -477,17 +341,7 @@ class AsyncClient(AsyncRequests):
         self._run_once()
 
     def _report_servers(self) -> None:
-        servers = self._core.root.servers
-        if self._on_servers is not None and servers.known != self._known:
-            self._known = dict(servers.known)
-            self._on_servers(self._known)
-        if self._on_members is not None and servers.members is not self._members:
-            earlier, self._members = self._members, servers.members
-            if self._members != earlier:
-                self._on_members(self._members)
-        if (candidates := self._core.root.admission.candidates) is not self._candidates:
-            self._candidates = candidates
-            self.on_candidates()
+        """Let a subclass report changes of the servers, after each `_run_once`."""
 
     def _deliver(self, context: object, result: ReplyBody | CoorddError) -> None:
         if isinstance(context, asyncio.Future):

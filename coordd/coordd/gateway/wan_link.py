@@ -10,7 +10,7 @@ from collections import deque
 from typing import TypeVar
 
 from coordd.client import request_types
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.protocol.calls import policy_of
 from coordd.errors import CoorddError, InvalidError, NoPathError, OutcomeUnknownError
 from coordd.messages import gateway
@@ -54,7 +54,7 @@ class WanLink:
         self.cluster_id = self._reported_cluster_id = joined.cluster_id
         """The expected cluster id, and the one that the servers last reported."""
         servers = [(server.address, server.public_key) for server in joined.servers]
-        self.client = AsyncClient(servers, token=joined.token, name="gateway")
+        self.client = ClusterConnection(servers, token=joined.token, name="gateway")
         self._round_trips: deque[float] = deque(maxlen=_ROUND_TRIPS)
         self._contact: float | None = None
         self._probe_at = 0.0

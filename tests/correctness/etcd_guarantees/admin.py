@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client import AsyncClient, request_types
+from coordd.client import request_types
 from coordd.client._async.run import follow_async
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages.archive import ArchiveInfo
@@ -23,8 +24,8 @@ ADMIN_TOKEN, READER_TOKEN = "admin-secret", "reader-secret"
 
 class Admin:
     def __init__(self, servers: Sequence[str], agent_sockets: Sequence[str]) -> None:
-        self._client = AsyncClient(servers, token=ADMIN_TOKEN, timeout=TIMEOUT_S)
-        self._agents = [AsyncClient(agent=path, token=ADMIN_TOKEN, timeout=1) for path in agent_sockets]
+        self._client = ClusterConnection(servers, token=ADMIN_TOKEN, timeout=TIMEOUT_S)
+        self._agents = [ClusterConnection(agent=path, token=ADMIN_TOKEN, timeout=1) for path in agent_sockets]
         self._replica_reads = [0] * len(self._agents)
         self._archive: tuple[ArchiveInfo, list[bytes]] | None = None
 

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.client import AsyncClient, AsyncHttpClient, Client, HttpClient
+from coordd.client import AsyncHttpClient, Client, HttpClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoPathError
 from coordd.messages.client import View
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
@@ -35,7 +36,7 @@ class Site(NamedTuple):
         if route == "http":
             return (AsyncHttpClient if is_async else HttpClient)(self.agent.http, **options)
         options |= {"agent": str(self.agent.socket)} if route == "socket" else {"servers": self.cluster.addresses}
-        return (AsyncClient if is_async else Client)(**options)
+        return (ClusterConnection if is_async else Client)(**options)
 
 
 @pytest.fixture(scope="module")

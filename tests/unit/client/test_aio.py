@@ -12,6 +12,7 @@ import uvloop
 
 from coordd.client import Freshness, aio, settings
 from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.request_types import ClientRequest, read, relay
 from coordd.errors import (
     CoorddError,
@@ -77,7 +78,7 @@ def test_client_works_on_successive_event_loops(uv: bool) -> None:
         return machine.write(request) if isinstance(request.body, Write) else None
 
     with fake_server(answer) as server:
-        client = AsyncClient([server.target])
+        client = ClusterConnection([server.target])
 
         async def work() -> None:
             assert (await client.kv_put("a", b"v")).ok
@@ -177,7 +178,7 @@ def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
 
 async def test_send_returns_a_future_without_a_task() -> None:
     with fake_server(lambda request: Written(Done(7)) if isinstance(request.body, Write) else None) as server:
-        client = AsyncClient([server.target], token="own")
+        client = ClusterConnection([server.target], token="own")
         body = Write(msgspec.Raw(encode(KvPut("k", b""))))
         assert await client.send(body, token="other", timeout=60) == Written(Done(7))
         waiting = client.send(Read(KvGet("k")), token="", timeout=60)
@@ -191,7 +192,7 @@ async def test_failing_callback_does_not_affect_other_replies() -> None:
         failed: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: failed.append(context["exception"]))
         replies: list[ReplyBody | CoorddError] = []
-        async with AsyncClient([server.target]) as client:
+        async with ClusterConnection([server.target]) as client:
             for then in (lambda _: 1 / 0, replies.append):
                 client.post(Read(KvGet("k")), then, token="", timeout=60)
             await client.send(Read(KvGet("k")), token="", timeout=60)
@@ -232,7 +233,7 @@ def test_known_servers_are_reported() -> None:
     reports: list[Mapping[str, str]] = []
 
     async def work() -> None:
-        async with AsyncClient([server.target], on_servers=reports.append) as client:
+        async with ClusterConnection([server.target], on_servers=reports.append) as client:
             await client.kv_get("k")
             await eventually(lambda: bool(reports) and len(reports[-1]) == 2)
 
@@ -303,7 +304,7 @@ async def test_view_ages_while_the_next_one_waits_for_its_consumer(monkeypatch: 
     freshness = Freshness()
     with fake_server(answer) as server:
         async with (
-            AsyncClient([server.target], timeout=TIMEOUT_S) as client,
+            ClusterConnection([server.target], timeout=TIMEOUT_S) as client,
             contextlib.aclosing(client.subscribe(KvGet("k"), freshness=freshness)) as views,
         ):
             assert (await anext(views)).index == 7

@@ -85,8 +85,8 @@ FORMATTED = {"leader.election", "observe.election"}
 """Arguments that take a number too."""
 NONE_IS_DEFAULT = {"server", "id", "election.value"}
 """Arguments for which None has always meant the default."""
-UNCHECKED_SETTINGS = {"on_servers", "on_members", "other_keys", "connector", "name", "verify"}
-"""The hooks of agents and simulations, a label, and a flag for which a wrong value means the safe default."""
+UNCHECKED_SETTINGS = {"connector", "name", "verify"}
+"""The hook of simulations, a label, and a flag for which a wrong value means the safe default."""
 
 
 class SentError(Exception):

@@ -14,6 +14,7 @@ import uvloop
 
 from coordd.client import Client, request_types
 from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.client.protocol import groups
 from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ClientCore
@@ -807,7 +808,7 @@ def test_async_client_follows_moved_keys(servers: tuple[ModelCluster, ModelClust
     main, group = servers
 
     async def work() -> None:
-        async with AsyncClient([main.target], token="own") as client:
+        async with ClusterConnection([main.target], token="own") as client:
             await client.kv_put(B, b"1")
             move(main, group)
             await asyncio.gather(*(client.kv_put(f"metrics/{number}", b"2") for number in range(50)))

@@ -44,7 +44,7 @@ READ, WRITE = Read(KvGet("a")), Write(msgspec.Raw(encode(KvPut("a", b""))))
 
 
 class FakeRemote:
-    """An `AsyncClient` whose connections and replies the test controls."""
+    """A `ClusterConnection` whose connections and replies the test controls."""
 
     def __init__(self) -> None:
         self.connected = frozenset({"10.2.0.1:8311"})
@@ -83,7 +83,7 @@ class FakeRemote:
 @pytest_asyncio.fixture
 async def remote(monkeypatch: pytest.MonkeyPatch) -> FakeRemote:
     remote = FakeRemote()
-    monkeypatch.setattr(module, "AsyncClient", remote)
+    monkeypatch.setattr(module, "ClusterConnection", remote)
     monkeypatch.setattr(module, "_PROBE_S", 0.05)
     return remote
 

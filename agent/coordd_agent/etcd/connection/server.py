@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from coordd import limits
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.tokens import Tokens
 from coordd_agent.catalog.etcd_endpoint import etcd_endpoint
@@ -46,7 +46,7 @@ class Api:
         replicas: Replicas,
         authorizers: Authorizers,
         tokens: Tokens,
-        client: AsyncClient,
+        client: ClusterConnection,
         audit: Audit | None,
         address: Callable[[], str],
         rates: RateLimiter,

@@ -70,8 +70,7 @@ class ServerList:
         self.members: tuple[ServerInfo, ...] = ()
         """The cluster's servers, from the last list."""
         self.peers = {address: Peer({Origin.SEED: key}) for address, key in seeds.items()}
-        for address, key in other_keys.items():
-            self._peer(address).other_keys = (key,)
+        self.set_other_keys(other_keys)
         self._leader = Leader()
         self._list_index = (-1, 0)
         self._ask_all = False
@@ -202,6 +201,11 @@ class ServerList:
     def remember(self, servers: Mapping[str, str]) -> None:
         """Add servers from an earlier list, which are used like seeds. Seeds keep their keys."""
         self._set_keys(Origin.REMEMBERED, {**servers, **self._keys(Origin.REMEMBERED)})
+
+    def set_other_keys(self, keys: Mapping[str, str]) -> None:
+        """Set the public key to try at each address if its server rejects the first key."""
+        for address, key in keys.items():
+            self._peer(address).other_keys = (key,)
 
     def resolve(self, is_name: Callable[[str], bool]) -> None:
         """Move the seeds whose address has a host name to `names`."""

@@ -8,7 +8,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, TextIO
 
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.messages import levels
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.raft.settings import RaftSettings
@@ -118,7 +118,7 @@ class SimulatedCluster:
         self._options = options or ServerOptions()
         self._tuning = tuning
         self._trace_file = trace_file
-        self._clients: list[AsyncClient] = []
+        self._clients: list[ClusterConnection] = []
 
     async def __aenter__(self) -> Self:
         async with contextlib.AsyncExitStack() as stack:
@@ -237,11 +237,11 @@ class SimulatedCluster:
 
     # --- clients and agents -------------------------------------------------------------------------------------------
 
-    def client(self, token: str | None = None, *, host: str = CLIENT_HOST, **options: Any) -> AsyncClient:
+    def client(self, token: str | None = None, *, host: str = CLIENT_HOST, **options: Any) -> ClusterConnection:
         """Return a client of the servers. It is closed with the cluster."""
         seeds = [(contact.client_address, contact.public_key) for contact in self._contacts()]
         options.setdefault("connector", VirtualConnector(self.switch, host))
-        self._clients.append(AsyncClient(seeds, token=self.token if token is None else token, **options))
+        self._clients.append(ClusterConnection(seeds, token=self.token if token is None else token, **options))
         return self._clients[-1]
 
     def add_host(self, name: str, token: str | None = None, **settings: Any) -> SimulatedHost:

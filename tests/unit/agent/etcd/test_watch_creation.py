@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from coordd.client.aio import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.client import Read
 from coordd.messages.command import KvPut
@@ -58,7 +58,7 @@ async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(etcd:
 async def test_raft_group_revision_skips_no_watch_events(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
     async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
-        monkeypatch.setattr(AsyncClient, "has_used_groups", True)
+        monkeypatch.setattr(ClusterConnection, "has_used_groups", True)
         etcd.backend.observe_revision(1_000_000)
         await stream.create(key=b"w/1")
         await put(etcd, b"w/1", b"1")
