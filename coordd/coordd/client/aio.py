@@ -27,7 +27,6 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol.call_errors import abandoned_error
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
-from coordd.client.protocol.requests import start_request
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
@@ -203,7 +202,7 @@ class AsyncClient(AsyncRequests):
         client was closed or the reply has the wrong type."""
         loop = self._begin()
         future: asyncio.Future[ReplyBody] = loop.create_future()
-        call = start_request(self._core, ask, settings.clock(), self.timeout, ATTEMPT_TIMEOUT_S, future)
+        call = self._core.start_request(ask, settings.clock(), self.timeout, ATTEMPT_TIMEOUT_S, future)
         self._run_soon()
         try:
             return watched(ask, self.renewer.refused).result(await future)

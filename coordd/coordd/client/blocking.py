@@ -38,7 +38,6 @@ from coordd.client.protocol.calls import Call
 from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.protocol.groups import CoreWithGroups
 from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
-from coordd.client.protocol.requests import start_request
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
@@ -63,7 +62,7 @@ _CALLBACK_WAIT_S = 5.0
 _log = logging.getLogger("coordd.client")
 
 
-class _Waiting(NamedTuple):
+class _PendingRequest(NamedTuple):
     future: "Future[Any]"
     ask: ClientRequest[Any]
 
@@ -296,9 +295,9 @@ class Client(AnyClient):
         def begin(now: float) -> None:
             if ended is not None:
                 future.add_done_callback(ended)
-            waiting = _Waiting(future, watched(ask, self.renewer.refused))
+            waiting = _PendingRequest(future, watched(ask, self.renewer.refused))
             try:
-                call = start_request(self._core, ask, now, self.timeout, ATTEMPT_TIMEOUT_S, waiting)
+                call = self._core.start_request(ask, now, self.timeout, ATTEMPT_TIMEOUT_S, waiting)
             except RequestError as error:
                 if future.set_running_or_notify_cancel():
                     future.set_exception(error)
@@ -489,7 +488,7 @@ def _require_threads() -> None:
 
 def _end(call: Call, result: object) -> None:
     waiting, call.context = call.context, None
-    if not isinstance(waiting, _Waiting) or not waiting.future.set_running_or_notify_cancel():
+    if not isinstance(waiting, _PendingRequest) or not waiting.future.set_running_or_notify_cancel():
         return
     if isinstance(result, CoorddError):
         waiting.future.set_exception(result)
