@@ -4,18 +4,14 @@ Most commands send several requests, some only for a warning. Without retries, t
 could use up the limit, and the write would fail or stop partway.
 """
 
-import time
 from typing import TypeVar
 
-from coordd.backoff import Backoff
+from coordd.client._sync.following import RATE_LIMIT_WAIT_S, retry_rate_limited
 from coordd.client.http_client import HttpClient
-from coordd.client.protocol.blocking_query import RateLimitedError
 from coordd.client.request_types import ClientRequest
+from coordd.client.settings import clock
 
 T = TypeVar("T")
-
-_MIN_WAIT_S = 1.5
-"""The lowest rate limit admits one request per second."""
 
 
 class RetryingHttpClient(HttpClient):
@@ -26,15 +22,7 @@ class RetryingHttpClient(HttpClient):
     def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request. Raises: RateLimitedError once no request of this client has succeeded for
         the timeout, so that concurrent writes don't time out behind each other."""
-        started_at, backoff = time.monotonic(), Backoff(0.02, 0.25)
-        max_wait = max(self.timeout, _MIN_WAIT_S) if ask.timeout is None else ask.timeout
-        while True:
-            try:
-                result = super().ask(ask)
-            except RateLimitedError:
-                if time.monotonic() >= max(started_at, self._succeeded_at) + max_wait:
-                    raise
-                time.sleep(backoff.next_with_jitter())
-            else:
-                self._succeeded_at = time.monotonic()
-                return result
+        max_wait = max(self.timeout, RATE_LIMIT_WAIT_S) if ask.timeout is None else ask.timeout
+        result = retry_rate_limited(super().ask, ask, max_wait, lambda: self._succeeded_at)
+        self._succeeded_at = clock()
+        return result

@@ -4,14 +4,13 @@ import json
 import posixpath
 import sys
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from typing import Annotated, cast
 
 import msgspec
 import typer
 
 from coordd import limits
-from coordd.client.recipes.deletion import STEP_TIMEOUT_S, delete_tree
+from coordd.client.recipes.deletion import STEP_TIMEOUT_S, delete_tree, probe
 from coordd.errors import (
     BusyError,
     ConflictError,
@@ -165,8 +164,7 @@ def delete(
 def _require_response(call: Call, key: str) -> None:
     """Raise the error of an outage before anything is deleted. The count can't show an outage, because
     it can time out on a large prefix."""
-    with suppress(BusyError, ConflictError, DeniedError, InvalidError):  # the deletion may succeed, or reports these
-        call.link.client.read(KvGet(key), consistency=cast(Consistency, call.settings.consistency))
+    call.link.client.follow(probe(key, cast(Consistency, call.settings.consistency)))
 
 
 def _count_for_message(call: Call, key: str, *, recurse: bool) -> int | None:

@@ -16,18 +16,24 @@ from coordd.messages.query import Query
 
 T = TypeVar("T")
 
-_RATE_LIMIT_WAIT_S = 1.5
+RATE_LIMIT_WAIT_S = 1.5
 """The lowest rate limit admits one request per second."""
 
 
-async def retry_rate_limited(ask: Callable[[ClientRequest[T]], Awaitable[T]], request: ClientRequest[T]) -> T:
-    """Send a request, and retry it briefly after status 429, which means that it had no effect."""
-    deadline, backoff = settings.clock() + _RATE_LIMIT_WAIT_S, Backoff(0.02, 0.25)
+async def retry_rate_limited(
+    ask: Callable[[ClientRequest[T]], Awaitable[T]],
+    request: ClientRequest[T],
+    max_wait: float = RATE_LIMIT_WAIT_S,
+    succeeded_at: Callable[[], float] = lambda: 0.0,
+) -> T:
+    """Send a request, and retry it after status 429, which means that it had no effect. `max_wait` counts
+    from the start, or from `succeeded_at()` if another request has succeeded since."""
+    started_at, backoff = settings.clock(), Backoff(0.02, 0.25)
     while True:
         try:
             return await ask(request)
         except RateLimitedError:
-            if settings.clock() >= deadline:
+            if settings.clock() >= max(started_at, succeeded_at()) + max_wait:
                 raise
         await sleep(backoff.next_with_jitter())
 

@@ -23,6 +23,7 @@ from coordd.client import request_types
 from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, cluster_of
 from coordd.client.recipes.steps import Steps
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, InvalidError
+from coordd.messages.client import Consistency
 from coordd.messages.command import Done, KvDeleteTree
 from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import Keys, KvGet, KvList
@@ -63,7 +64,7 @@ def delete_tree(
         until %= INDEXES  # the index of a read from a Raft group has an offset, but modify indexes don't
     first = latest = yield from _placement(prefix, _LOOKUP_S)
     has_responded |= first is not None and not first.owner
-    if step_timeout is not None and not has_responded and not (yield from _probe(prefix)):
+    if step_timeout is not None and not has_responded and not (yield from probe(prefix)):
         step_timeout = None
     done = yield from _step(prefix, until, step_timeout)
     first_owner = 0 if done.ok else (yield from _owner_number(prefix, first))
@@ -100,11 +101,11 @@ def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
     return _Placement(owner, result.index, next((group.number for group in shards.groups if group.name == owner), 0))
 
 
-def _probe(prefix: str) -> Steps[bool]:
+def probe(prefix: str, consistency: Consistency = "default") -> Steps[bool]:
     """Return whether the cluster with the prefix serves a read, or False if the read is refused. Raise
     any other error, so that an outage costs the client's timeout only once."""
     try:
-        yield request_types.read(KvGet(prefix))
+        yield request_types.read(KvGet(prefix), consistency=consistency)
     except (BusyError, InvalidError, ConflictError, DeniedError):  # the step may succeed, or reports its own error
         return False
     return True
