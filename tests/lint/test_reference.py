@@ -2,9 +2,12 @@
 
 import re
 import typing
+from importlib import import_module
 
 import pytest
 
+from coordd.messages.query import KvList
+from tests.reference import python
 from tests.reference.pages import DIRECTORY, PAGES
 
 
@@ -46,3 +49,30 @@ def test_python_page_describes_every_function_and_method() -> None:
 
 def test_python_page_lists_shared_methods_once() -> None:
     assert [python_page().count(f"\n- `{name}(") for name in ("kv_get", "downgrade")] == [1, 1]
+
+
+def test_python_page_shows_a_field_only_if_it_is_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "with_scope" in KvList.__struct_fields__
+    assert "\n- `with_scope: " not in python.page()
+    monkeypatch.setitem(python.MEMBERS, "KvList", "with_scope")
+    assert "\n- `with_scope: " in python.page()
+
+
+def test_python_page_shows_a_type_only_if_it_is_exported(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "ViewStatus" not in python.page()
+    monkeypatch.setitem(python.MEMBERS, "ReadResult", "view")
+    with pytest.raises(ValueError, match=r"internal types \['ViewStatus'\]"):
+        python.page()
+
+
+def test_python_page_fails_if_a_listed_field_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(python.MEMBERS, "KvList", "prefix removed")
+    with pytest.raises(ValueError, match=r"KvList lacks the public members \['removed'\]"):
+        python.page()
+
+
+def test_public_python_names_can_be_imported() -> None:
+    missing = [
+        name for module, names in python.PUBLIC.items() for name in names if not hasattr(import_module(module), name)
+    ]
+    assert missing == []

@@ -1,4 +1,5 @@
-"""The reference of the public Python API. This module decides which names are public."""
+"""The reference of the public Python API. A name is public only if it is in `PUBLIC`, and a field or
+method only if it is in `MEMBERS`."""
 
 import ast
 import inspect
@@ -9,61 +10,48 @@ from importlib import import_module
 from itertools import pairwise
 from typing import Any
 
+from coordd import client, errors, testing
 from coordd.client.settings import DEFAULT_TIMEOUT_S
 from tests.reference import markdown
+from tests.reference.python_members import MEMBERS
 from tests.reference.python_types import Name, defined_name, resolve, statements, types_in
 
-PUBLIC: dict[str, tuple[str, ...] | None] = {
-    "coordd.client": None,
-    "coordd.client.transactions": ("if_key", "if_node", "if_service", "if_check", "put", "delete", "deregister", "get"),
-    "coordd.messages.command": ("Done",),
-    "coordd.messages.query": ("Transacted",),
-    "coordd.errors": None,
-    "coordd.testing": None,
+_CLIENT_ERRORS = [name for name in client.__all__ if hasattr(errors, name)]
+PUBLIC = {
+    "coordd.client": client.__all__,
+    "coordd.client.transactions": ["if_key", "if_node", "if_service", "if_check", "put", "delete", "deregister", "get"],
+    "coordd.errors": [
+        *_CLIENT_ERRORS,
+        "DamagedError",
+        "DiskFullError",
+        "InUseError",
+        "StorageError",
+        "UnsupportedError",
+    ],
+    "coordd.testing": testing.__all__,
 }
-"""The public names of each module. None stands for its `__all__`, or else for all its classes. The types
-in their signatures and fields are public too."""
-_INTERNAL = frozenset(
-    (
-        "ClientRequest",
-        "InvariantError",
-        "after_fork",
-        "ask",
-        "follow",
-        "request",
-        "start",
-        "renewer",
-        "taken",
-    )
-)
-_INTERNAL_OF_PROCESSES = frozenset(("check_alive", "command", "configure", "daemon", "entry", "role", "started"))
-_ONLY_RETURNED = frozenset(("Changes", "Election", "Job", "LocalAgent", "Lock", "Server", "Subscribed"))
-"""Classes whose constructors are internal, because the library creates their instances."""
 _SHARED_BASES = ("AnyClient", "Lock")
 """Classes whose members are not repeated in the entries of their subclasses."""
 _SHOWN_AS = {"Requests": "AnyClient", "_LockClient": "AnyClient", "HttpSubscribed": "AnySubscribed"}
 """Internal types in signatures, and the public type that stands for each."""
-_OPAQUE = {
-    "Link": "A connection that `Server.partition` interrupts.",
-    "TokenRotation": "A token file that the library has opened. Applications pass a path instead.",
-}
-_INTERNAL_METHODS = frozenset(("Freshness.on_refusal", "Info.is_from", "Servers.for_remote"))
-_PUBLIC_MEMBERS = {
+_UNION_MEMBERS = {
     "Command": "KvPut | KvDelete | KvDeleteTree | Register | Deregister",
     "Query": "KvGet | KvList | ServiceHealth",
     "QueryResult": "KvPairs | Keys | Health",
+    "TokenFile": "str | os.PathLike[str]",
 }
-"""The members for applications of those unions that span the whole protocol."""
+"""The public members of unions that also have internal ones."""
 
 _INTRODUCTION = """\
-The names on this page are the public API, and keep working in later releases. Every other module and name is
-internal, and has no such guarantee.
-[python.md](../python.md) is the tutorial.
+The names on this page are the public API, and keep working in later releases. Every other module, name and field
+is internal, and has no such guarantee. The names and fields in the reference of 0.9 also keep working, under the
+modules that it shows. [python.md](../python.md) is the tutorial.
 
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
 `async with` and `async for`. The exception is `subscribe`, which takes no callback there and yields each `View`.
 The methods that all clients share are under [AnyClient](#anyclient). Each type in a signature or a field has an
-entry, under the module to import it from."""
+entry, under the module to import it from. Pass optional fields by keyword, because a class may have internal fields
+between its public ones."""
 
 _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
@@ -88,30 +76,20 @@ REASONS_BY_ERROR = {
 
 
 def page() -> str:
-    listed = {module: _public_names(module) for module in PUBLIC}
+    """Return the page. Raises: ValueError if a public signature or field has an internal type."""
     used: list[Name] = []
-    sections = {module: list(_module(module, names, used)) for module, names in listed.items()}
-    known = {resolve(module, name) for module, names in listed.items() for name in names}
-    for name in used:  # each entry appends the types that it names
-        if name not in known and name.name not in _SHOWN_AS:
-            known.add(name)
-            sections.setdefault(name.module, [f"## {name.module}"]).extend(_definition(name, used))
-    order = [*PUBLIC, *sorted(sections.keys() - PUBLIC.keys())]
-    return markdown.page("Python API", [_INTRODUCTION, *(part for module in order for part in sections[module])])
-
-
-def _public_names(name: str) -> list[str]:
-    module = import_module(name)
-    classes = [key for key, value in vars(module).items() if inspect.isclass(value) and value.__module__ == name]
-    return [key for key in PUBLIC[name] or getattr(module, "__all__", classes) if key not in _INTERNAL]
+    parts = [part for module, names in PUBLIC.items() for part in _module(module, names, used)]
+    public = {resolve(module, name) for module, names in PUBLIC.items() for name in names}
+    if internal := {name.name for name in used if name not in public} - _SHOWN_AS.keys():
+        raise ValueError(f"public members use the internal types {sorted(internal)}: export them from coordd.client")
+    return markdown.page("Python API", [_INTRODUCTION, *parts])
 
 
 def _module(name: str, names: list[str], used: list[Name]) -> Iterator[str]:
-    module = import_module(name)
     yield f"## {name}"
     if name == "coordd.errors":
-        errors = [getattr(module, key) for key in names]
-        rows = ((f"`{error.__name__}`", f"`{error.__base__.__name__}`", error.__doc__ or "") for error in errors)
+        kinds = [error for key, error in vars(errors).items() if key in names]
+        rows = ((f"`{error.__name__}`", f"`{error.__base__.__name__}`", error.__doc__ or "") for error in kinds)
         yield markdown.table(("Error", "Base class", "Meaning"), rows)
         yield _REASONS
         reasons = (
@@ -122,7 +100,7 @@ def _module(name: str, names: list[str], used: list[Name]) -> Iterator[str]:
     twins = [key for key in names if "async" in key.lower()]
     if twins:
         yield f"For asyncio: {', '.join(f'`{key}`' for key in twins)}."
-    exported_errors = set(names) & set(_public_names("coordd.errors"))
+    exported_errors = set(names) & set(_CLIENT_ERRORS)
     if exported_errors:
         yield "This module also exports the errors of [coordd.errors](#coordderrors) that a client raises."
     for key in sorted(names, key=lambda key: not key.endswith("Client")):
@@ -134,9 +112,7 @@ def _definition(name: Name, used: list[Name]) -> Iterator[str]:
     """Yield the entry of a class, function or alias, and append the types that it names to `used`."""
     yield f"### {name.name}"
     node, following = _find(name)
-    if name.name in _OPAQUE:
-        yield f"{_OPAQUE[name.name]} Its members are internal."
-    elif isinstance(node, ast.ClassDef):
+    if isinstance(node, ast.ClassDef):
         yield _docstring(node)
         yield from _class_members(name, used)
     elif isinstance(node, ast.FunctionDef):
@@ -144,7 +120,7 @@ def _definition(name: Name, used: list[Name]) -> Iterator[str]:
         yield f"`{_signature(node, name.name)}`"
         yield _docstring(node)
     else:
-        members = _PUBLIC_MEMBERS.get(name.name)
+        members = _UNION_MEMBERS.get(name.name)
         used += types_in(name.module, ast.parse(members) if members else node.value)
         yield f"An alias of `{f'{members} | ...' if members else ast.unparse(node.value)}`."
         yield "The other members of this union are internal." if members else _description(following)
@@ -159,6 +135,8 @@ def _class_members(name: Name, used: list[Name]) -> Iterator[str]:
             break
         if base.__module__.startswith("coordd."):
             items += _members(name.name, Name(base.__module__, base.__name__), seen, used)
+    if missing := set(MEMBERS.get(name.name, "").split()) - seen:
+        raise ValueError(f"{name.name} lacks the public members {sorted(missing)}")
     yield "\n".join(items)
 
 
@@ -193,23 +171,10 @@ def _members(owner: str, base: Name, seen: set[str], used: list[Name]) -> Iterat
             text = _description(following)
         else:
             continue
-        is_constructor = name == "__init__" and owner not in _ONLY_RETURNED
-        is_internal = name in _INTERNAL and owner.endswith(("Client", "Subscribed"))
-        is_internal |= name in _INTERNAL_OF_PROCESSES and owner in ("LocalAgent", "Server")
-        is_internal |= f"{owner}.{name}" in _INTERNAL_METHODS
-        if (is_constructor or not name.startswith("_")) and not is_internal and name not in seen:
+        if name in MEMBERS.get(owner, "").split() and name not in seen:
             seen.add(name)
-            if not text and any(_is_described(shared, base, name) for shared in _SHARED_BASES):
-                continue
             used += _types_of(base.module, statement)
             yield f"- `{code}`" + ("\n" + textwrap.indent(text, "  ") if text else "")
-
-
-def _is_described(shared: str, owner: Name, member: str) -> bool:
-    """Return whether `shared` is a base class of `owner`, and has a docstring for this member."""
-    bases = getattr(import_module(owner.module), owner.name).__mro__[1:]
-    inherited = (getattr(base, member) for base in bases if base.__name__ == shared and hasattr(base, member))
-    return member != "__init__" and any(value.__doc__ for value in inherited)
 
 
 def _documented_attributes(node: ast.ClassDef) -> Iterator[ast.AST]:

@@ -23,7 +23,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coordd.backoff import time_to_work
-from coordd.client import ClientRequest, request_types
+from coordd.client import request_types
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, DeniedError, NoAnswerError, NotFoundError, TimedOutError
 from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession, ReplyBody

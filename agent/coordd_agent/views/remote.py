@@ -14,9 +14,10 @@ from typing import TypeAlias, TypeVar
 import msgspec
 
 from coordd.backoff import RetryPolicy
-from coordd.client import ClientRequest, request_types, settings
+from coordd.client import request_types, settings
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.progress import SLACK_S, STALE_S
+from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, NoPathError, RequestError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View

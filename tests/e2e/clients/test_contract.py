@@ -89,7 +89,7 @@ def list_public_names() -> dict[str, set[str]]:
         module, (_, *definitions) = section.partition("\n")[0], section.split("\n### ")
         for definition in definitions if module in ("coordd.client", "coordd.client.transactions") else ():
             name = definition.partition("\n")[0]
-            if not is_data(getattr(import_module(module), name)):
+            if "\nAn alias of " not in definition and not is_data(getattr(import_module(module), name)):
                 members = re.findall(r"^- `([a-z]\w*)(?!\w|`:)", definition, re.MULTILINE)
                 names.setdefault(name, set()).update(members)
     return names
@@ -101,6 +101,7 @@ def test_every_public_name_has_a_case(results: Results, variant: Variant) -> Non
     clients = {name: names.pop(name) for name in ("AnyClient", "Client", "HttpClient")}
     names["Client"] = clients["AnyClient"] | clients[variant.client.removeprefix("Async")]
     names["Election"] -= names["Lock"]
+    assert names.pop("AnySubscribed") == names["Subscribed"]
     if variant.is_async:
         del names["Subscribed"]
     public = {*names, *(f"{name}.{member}" for name in names for member in names[name])}

@@ -8,7 +8,8 @@ from typing import TypeVar
 
 import pytest
 
-from coordd.client import Client, ClientRequest, request_types
+from coordd.client import Client, request_types
+from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     BusyError,
     ConflictError,

@@ -16,10 +16,11 @@ from typing import Any
 
 import pytest
 
-from coordd.client import AsyncClient, Client, ClientRequest, connect, request_types, settings
+from coordd.client import AsyncClient, Client, connect, request_types, settings
 from coordd.client._sync.shell import CacheCallback, begin
 from coordd.client.http_client import HttpClient
 from coordd.client.protocol import core
+from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     BusyError,
     ConfigError,

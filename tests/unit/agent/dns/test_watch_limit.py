@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from dnslib import RCODE
 
-from coordd.client import ClientRequest
+from coordd.client.request_types import ClientRequest
 from coordd.messages.client import Read
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
