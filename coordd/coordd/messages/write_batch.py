@@ -15,8 +15,8 @@ batch or as a single request.
 `BatchResults`. No write waits for another. A server sends `BatchResults` only for batched writes.
 
 **Negotiation.** A batch is not a `Body`, so it can't be relayed by an agent or forwarded to a remote
-datacenter. So a client sends batches only on a connection on which a server has sent its list of
-servers.
+datacenter, and a join port drops it. So a client sends batches only on a connection on which a server
+has replied with `Servers.write_batches`.
 
 **Limits.** A server drops a batch that exceeds `MAX_WRITES` or `MAX_FRAME_BYTES`. If it can't decode a
 batch within these limits, it refuses each write.

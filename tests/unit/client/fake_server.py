@@ -118,7 +118,7 @@ class FakeServer(Listening):
     def _handle(self, connection: bytes, request: Request) -> None:
         if isinstance(request.body, ServersRequest):
             self.list_requests += 1
-            replies: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", ())
+            replies: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", (), write_batches=True)
         elif request.body == PING and not self.answers_pings:
             return
         else:
@@ -172,7 +172,7 @@ def listing(*servers: FakeServer, index: int = 1, cluster: str = "c1") -> Server
         ServerInfo(ServerId(f"n{number}#1"), "127.0.0.1:1", server.address, server.pair.public, True, False)
         for number, server in enumerate(servers)
     )
-    return Servers(cluster, "test", rows, index)
+    return Servers(cluster, "test", rows, index, write_batches=True)
 
 
 @contextmanager

@@ -76,7 +76,7 @@ class Model:
 
     def listing(self) -> wire.Servers:
         members = (wire.ServerInfo(ServerId(name), "", name, name, True, name == self.leader) for name in self.members)
-        return wire.Servers("c", "dc", tuple(members), self.term, term=self.term)
+        return wire.Servers("c", "dc", tuple(members), self.term, write_batches=True, term=self.term)
 
     def serve(self, server: str, request: wire.Request) -> list[wire.ReplyBody]:
         body = request.body

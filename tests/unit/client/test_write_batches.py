@@ -89,6 +89,14 @@ def test_writes_are_not_batched_before_the_list_arrives() -> None:
         assert [type(decode_request(send.frame).body) for send in client.sends()] == [Write, Write]
 
 
+def test_join_port_gets_single_writes() -> None:
+    """A join port sends the list too, but would drop a batch without a reply."""
+    client = Batcher("a")
+    client.reply_to(client.watches["a"], Servers("", "", ()))
+    client.write(2)
+    assert numbers(client.sends()) == [[2], [3]]
+
+
 def test_failed_question_is_asked_again() -> None:
     client = Batcher("a")
     client.reply_to(client.watches.pop("a"), Error("invalid", "no"))

@@ -39,7 +39,7 @@ class Link:
     pinged_at: float = -math.inf
     uploads: Uploads = field(default_factory=Uploads)
     reads_batches: bool | None = None
-    """True once the server has sent its list, False while that request is open, and otherwise None."""
+    """`Servers.write_batches` of the reply with the list, False while that request is open, and otherwise None."""
 
     report: Report | None = None
     """The last progress report (`probes.py`)."""
