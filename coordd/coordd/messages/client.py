@@ -11,7 +11,7 @@ monotonic deadline of its own from it. A server drops a request whose time is ov
 proposed. After that it answers `outcome-unknown`.
 """
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -25,6 +25,7 @@ from coordd.messages.lock import LostLock
 from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.renewals import Renewal, RenewalResult
+from coordd.messages.shapes import SECRET
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.types import Gaps, Index, ServerId, Term, server_name
 
@@ -129,7 +130,7 @@ class RenewSession(Wire, frozen=True, tag="sr"):
     only_look: bool = False
     """Return what is left of the first session's TTL without renewing it. A live etcd lease that the token
     may not read is denied."""
-    batch: tuple[Renewal, ...] = ()
+    batch: Annotated[tuple[Renewal, ...], SECRET] = ()
     """Renew these sessions instead, each part with its own token. Reply: Renewed with `results`."""
 
 

@@ -20,7 +20,7 @@ from typing import Annotated
 
 import msgspec
 
-from coordd.messages.shapes import CommandOfLevel7, RecordShape, Row, Wire
+from coordd.messages.shapes import SECRET, CommandOfLevel7, RecordShape, Row, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
@@ -78,7 +78,7 @@ class JoinDatacenter(CommandOfLevel7, frozen=True, tag="dj"):
     servers: tuple[ServerElsewhere, ...]
     known_as: str
     """The name under which the other cluster knows this one."""
-    token: str = ""
+    token: Annotated[str, SECRET] = ""
     secret: bytes = b""
     """The secret of an invitation. The sender then needs no token."""
     shown_hash: Annotated[bytes, since(9)] = b""

@@ -11,8 +11,10 @@ rejects requests for keys that it does not own with `moved`. Clients then fetch 
 cluster.
 """
 
+from typing import Annotated
+
 from coordd.messages.datacenter import ServerElsewhere
-from coordd.messages.shapes import CommandOfLevel8, Row, Wire
+from coordd.messages.shapes import SECRET, CommandOfLevel8, Row, Wire
 from coordd.types import Index
 
 
@@ -68,7 +70,7 @@ class BelongTo(CommandOfLevel8, frozen=True, tag="gb"):
     servers: tuple[ServerElsewhere, ...]
     known_as: str
     """The name of the group."""
-    token: str
+    token: Annotated[str, SECRET]
 
 
 class ListGroups(Wire, frozen=True, tag="qgl"):

@@ -1,50 +1,38 @@
 """Formats requests and replies for logs, omitting secrets and shortening long values.
 `targets.py` has the names in full."""
 
-from typing import Any
+from functools import cache
+from typing import Any, get_args, get_type_hints
 
 import msgspec
 
 from coordd.messages import client as wire
 from coordd.messages import local
-from coordd.messages.acl import AclRemoveMethod, AclSetToken, AclStart
+from coordd.messages.acl import AclRemoveMethod
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import ClearRestore, FinishRestore
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.command import (
     Command,
     Done,
-    ExpireClients,
     Failure,
     KvDeleteTree,
     KvPut,
-    RegisterClient,
     SetDrain,
     command_decoder,
 )
-from coordd.messages.datacenter import DatacentersRequest, Elsewhere, JoinDatacenter
+from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import UNREADABLE
-from coordd.messages.groups import BelongTo
 from coordd.messages.key_versions import PurgeVersions
 from coordd.messages.keyspace import KvOutcome, TxnResult, parts
 from coordd.messages.mirror import ForgetAside, UnfollowKeys
 from coordd.messages.query import KvGet, Transacted
+from coordd.messages.shapes import SECRET
 
 _LONGEST = 60
 _SECRET = ("secret_hash", "shown_hash", "secret", "sealed", "config", "proofs", "run")
-_SECRET_OF = {
-    AclStart: "key",
-    AclSetToken: "key",
-    JoinDatacenter: "token",
-    BelongTo: "token",
-    RegisterClient: "id",
-    ExpireClients: "clients",
-    local.RegisterService: "checks",
-    wire.RenewSession: "batch",
-}
-"""Secret fields of specific messages: sealing keys, tokens, client ids (with which anybody could
-use up the client's sequence numbers), and checks, whose URLs may contain passwords. `run` in
-`_SECRET` is an agent's run id, which proves node ownership."""
+"""Fields with these names are secret in every message, even without the mark `SECRET`. `run` is an
+agent's run id, which proves node ownership."""
 MEMBER_CHANGES = (
     wire.BootstrapRequest,
     wire.AddServerRequest,
@@ -167,7 +155,13 @@ def _may_be_applied(request: Any, code: str) -> bool:
 
 
 def is_secret(kind: type[msgspec.Struct], field: str) -> bool:
-    return field in _SECRET or field == _SECRET_OF.get(kind)
+    return field in _SECRET or field in _marked_secret(kind)
+
+
+@cache
+def _marked_secret(kind: type[msgspec.Struct]) -> frozenset[str]:
+    hints = get_type_hints(kind, include_extras=True)
+    return frozenset(name for name, hint in hints.items() if SECRET in get_args(hint))
 
 
 def described(message: msgspec.Struct) -> str:

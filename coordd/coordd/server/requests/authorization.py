@@ -1,7 +1,7 @@
 """Authorize requests against the applied state.
 
 The required permissions are declared in `state.commands`, `state.queries` and
-`state.access.permissions`.
+`state.access.permissions`. `state.commands` also says which commands a Raft group accepts.
 """
 
 import math
@@ -10,14 +10,11 @@ from functools import partial
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, DeniedError, MovedError, NoLeaderError
-from coordd.messages import acl, command, reasons
+from coordd.messages import command, reasons
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Transaction
-from coordd.messages.event import FireEvent
-from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import MAX_OPERATIONS, Choice, Compare, KvChange, KvRead, parts
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
-from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import KvGet, Query, ReadPart, StepError
 from coordd.messages.two_phase import ListIntents, ResolveIntent
 from coordd.quotas import Caller
@@ -28,34 +25,10 @@ from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.state_memo import StateMemo
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
+from coordd.state.commands import ROOT_CLUSTER_ONLY
 from coordd.state.limits import MAX_TIME
 from coordd.state.topics import Topic
 
-_ROOT_CLUSTER_ONLY: frozenset[type] = frozenset(
-    (
-        command.Register,
-        command.SetDrain,
-        command.UpdateCoordinates,
-        command.CreateSession,
-        command.LockAcquire,
-        AcquireLocks,
-        PutPreparedQuery,
-        FireEvent,
-        command.AclBootstrap,
-        command.AclPutPolicy,
-        command.AclPutToken,
-        acl.AclConfigure,
-        acl.AclStart,
-        acl.AclSetPolicy,
-        acl.AclSetRole,
-        acl.AclSetToken,
-        acl.AclSetMethod,
-        acl.AclSetBindingRule,
-        acl.AclEnrol,
-        EnableVersions,
-    )
-)
-"""Commands that create objects which exist only in the root cluster."""
 _FROM_ROOT_CLUSTER: frozenset[type] = frozenset((command.PrepareTransaction, ResolveIntent, ListIntents, ReadPart))
 """The requests of two-phase commit. A Raft group accepts them only with the secret that it shares
 with the root cluster, even if ACLs are disabled."""
@@ -160,7 +133,7 @@ class Authority:
                 raise BusyError("this group is bootstrapping: try again")
             if type(item) in _FROM_ROOT_CLUSTER and self._node.machine.two_phase.is_root_secret(token):
                 return GROUP_AUTHORIZER.accessor, GROUP_AUTHORIZER
-            if type(item) in _ROOT_CLUSTER_ONLY:
+            if type(item) in ROOT_CLUSTER_ONLY:
                 raise MovedError(
                     "key versions, services, sessions, locks and tokens exist only in the root cluster: use its servers"
                 )

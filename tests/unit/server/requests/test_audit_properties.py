@@ -4,7 +4,7 @@ logged as refused, a read is logged, and no line has a secret."""
 import json
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgspec
 import pytest
@@ -116,9 +116,9 @@ def test_read_of_a_remote_cluster_is_logged(request_: wire.Body) -> None:
 
 def with_string(message: Any, text: str) -> Iterator[Any]:
     """Yield a copy of the message for each of its string fields, with `text` in that field."""
-    for field in msgspec.structs.fields(message):
-        if field.type in (str, str | None, tuple[str, ...]):
-            yield replace(message, **{field.name: (text,) if field.type == tuple[str, ...] else text})
+    for name, hint in get_type_hints(type(message)).items():
+        if hint in (str, str | None, tuple[str, ...]):
+            yield replace(message, **{name: (text,) if hint == tuple[str, ...] else text})
 
 
 @pytest.mark.parametrize("secret", ["6a1253d2-1785-24fd-91c2-f8e78c745511", "0123456789abcdef" * 4, CHOSEN])

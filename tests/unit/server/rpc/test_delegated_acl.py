@@ -15,15 +15,15 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
 from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
+from coordd.state.commands import ROOT_CLUSTER_ONLY
 from coordd.transport.pipe import Pipe
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
+from tests.unit.server.requests.examples import COMMANDS
 from tests.unit.server.rpc.group_harness import GroupAndRoot
 
 pytestmark = pytest.mark.slow
-
-
 PUT = write(c.KvPut("mine/a", b"1"))
 
 
@@ -43,9 +43,12 @@ def test_group_allows_what_the_root_cluster_allows(host: GroupAndRoot) -> None:
     reply = expect(ReadResult, *host.group.replies.to(host.send_and_run(Read(ResolveToken()), USER)))
     assert isinstance(reply.value, TokenRules)
     assert (reply.value.accessor, reply.value.enabled) == ("user", True)
-    for command in (c.Register("n1", "10.0.0.1"), c.CreateSession("s", "n1"), c.AclBootstrap("a", bytes(32))):
-        assert host.code(write(command), ROOT) == "moved"
-    assert host.code(write(c.SetDrain("n1", reason="")), ROOT) == "moved"
+
+
+def test_group_refuses_commands_of_the_root_cluster(host: GroupAndRoot) -> None:
+    assert {c.Register, c.CreateSession, c.AclBootstrap, c.SetDrain} <= ROOT_CLUSTER_ONLY
+    for kind in ROOT_CLUSTER_ONLY:
+        assert host.code(write(COMMANDS[kind]), ROOT) == "moved", kind
 
 
 def test_requests_wait_while_a_group_bootstraps(host: GroupAndRoot) -> None:
