@@ -131,6 +131,11 @@ class Authorizer:
         """Return the rules of the policies, as the strings that all tokens share."""
         return tuple(policy.text for policy in self._policies)
 
+    @property
+    def has_key_ranges(self) -> bool:
+        """Return whether `key_range` rules apply, so that a span of `readable` may contain hidden keys."""
+        return bool(self._ranged) and not self.unrestricted
+
     def with_accessor(self, accessor: str) -> "Authorizer":
         """Return an authorizer for another token, which shares these rules."""
         other = copy(self)

@@ -3,18 +3,21 @@
 Each page ends with a cursor for the next one, or "" on the last page. Neither the cursor nor the
 page size may reveal anything about hidden rows. Hidden keys and locks are skipped using the names
 in the token's rules. Checks and instances are paginated only for tokens that may see all of them.
+
+A query that lists, counts or measures the keys of a prefix gets its SQL conditions from `readable_keys`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
-from itertools import chain
-from typing import Literal, TypeAlias, TypeVar
+from itertools import chain, groupby
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
 from coordd.access.authorizer import Authorizer, Span
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, NodeInfo, ServiceInfo
 from coordd.state.file.meter import spend_running
+from coordd.state.file.stored_table import SqlValue
 from coordd.state.file.tables import Table
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows
@@ -25,6 +28,8 @@ MAX_ROWS, MAX_KEYS = 1000, 8000
 MAX_BYTES = 1 << 20
 MAX_LOCKS = 250
 """Each lock is shown with all who hold it or wait for it."""
+_CHECK_COST = 3
+"""The microseconds that authorizing one key takes."""
 _INSTANCE_BYTES = 4 * 1024
 """Each instance is shown with its node and its checks."""
 _LEAST = "\0"
@@ -33,8 +38,8 @@ _BETWEEN = "\0"
 """The cursor separator. No name contains it."""
 
 Row = TypeVar("Row", CheckRow, ServiceRow)
-Item = TypeVar("Item")
-Named: TypeAlias = Literal["key", "lock"]
+Condition: TypeAlias = tuple[str, tuple[SqlValue, ...]]
+"""An SQL expression and its parameters."""
 
 
 def pairs(
@@ -42,8 +47,9 @@ def pairs(
 ) -> tuple[list[KvRow], str]:
     page: list[KvRow] = []
     room = MAX_BYTES
-    for where, bounds in readable(prefix, after, authorizer, part):
-        with closing(rows.kv.select_each(f"{where} ORDER BY key LIMIT ?", (*bounds, MAX_ROWS - len(page)))) as matches:
+    for where, bounds in readable_keys(rows.kv, prefix, authorizer, after=after, part=part):
+        tail = f"WHERE {where} ORDER BY key LIMIT ?"
+        with closing(rows.kv.select_each(tail, (*bounds, MAX_ROWS - len(page)))) as matches:
             for row in matches:
                 room -= len(row.value)
                 if room < 0 and page:
@@ -58,45 +64,67 @@ def keys(
     rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
 ) -> tuple[list[str], str]:
     page: list[str] = []
-    for where, bounds in readable(prefix, after, authorizer, part):
+    for where, bounds in readable_keys(rows.kv, prefix, authorizer, after=after, part=part):
         limit = MAX_KEYS - len(page)
-        page += [str(key) for key in rows.kv.column("key", f"{where} ORDER BY key LIMIT ?", (*bounds, limit))]
+        page += [str(key) for key in rows.kv.column("key", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit))]
         if len(page) == MAX_KEYS:
             return page, page[-1]
     return page, ""
 
 
-def visible_page(
-    fetch: Callable[[str], tuple[list[Item], str]], after: str, key_of: Callable[[Item], str], authorizer: Authorizer
-) -> tuple[list[Item], str]:
-    """Return the page after a key, without the hidden keys of `readable_ranges`. `fetch` returns a page
-    with its last key as the cursor, which must not name a hidden key either."""
-    while True:
-        page, after = fetch(after)
-        page = [item for item in page if authorizer.allows("key", key_of(item), "read")]
-        if page or not after:
-            return page, key_of(page[-1]) if after else ""
-
-
 def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:
     """Return a version string that changes exactly when a key that the token may read changes."""
     count = index = 0
-    for low, high in readable_ranges(prefix, "", authorizer):
-        where, bounds = key_range("key", low, high)
+    for where, bounds in readable_keys(rows.kv, prefix, authorizer):
         count += rows.kv.scalar("count(*)", f"WHERE {where}", bounds)
         tail = f"{rows.kv.access_path(where, bounds)} WHERE {where}"
         index = max(index, rows.kv.scalar("max(modify_index)", tail, bounds))
     return f"{count} {index}"
 
 
-def readable(
-    prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None, *, of: Named = "key"
-) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield SQL conditions for the parts of a prefix that the token may read, in order."""
-    column = "key" if of == "key" else "name"
-    for low, high in readable_ranges(prefix, after, authorizer, part, of=of):
+def readable_keys(
+    table: Table[Any],
+    prefix: str,
+    authorizer: Authorizer,
+    *,
+    after: str = "",
+    part: Span | None = None,
+    matching: Condition = ("1", ()),
+    column: str = "key",
+) -> Iterator[Condition]:
+    """Yield conditions that select a table's `matching` rows with a readable key, in key order.
+
+    For a token with `key_range` rules, each matching key is checked, and the ranges are split around
+    the hidden ones. The ranges of other tokens are exact, so no row is read for them.
+    """
+    extra, values = matching
+
+    def condition(low: str, high: str) -> Condition:
         where, bounds = key_range(column, low, high)
-        yield f"WHERE {where}", bounds
+        return f"{where} AND {extra}", (*bounds, *values)
+
+    for low, high in readable_ranges(prefix, after, authorizer, part):
+        if not authorizer.has_key_ranges:
+            yield condition(low, high)
+            continue
+        start = low
+        while True:
+            where, bounds = condition(start, high)
+            tail = f"WHERE {where} ORDER BY {column} LIMIT ?"
+            chunk = [str(key) for key in table.column(column, tail, (*bounds, MAX_ROWS))]
+            spend_running(_CHECK_COST * len(chunk))
+            for is_readable, run in groupby(chunk, lambda key: authorizer.allows("key", key, "read")):
+                if is_readable:
+                    adjacent = list(run)
+                    yield condition(adjacent[0], adjacent[-1] + _LEAST)
+            if len(chunk) < MAX_ROWS:
+                break
+            start = chunk[-1] + _LEAST
+
+
+def readable_locks(prefix: str, after: str, authorizer: Authorizer) -> Iterator[Condition]:
+    """Return conditions that select the lock names that the token may read, in order."""
+    return (key_range("name", *span) for span in readable_ranges(prefix, after, authorizer, of="lock"))
 
 
 def readable_ranges(
@@ -106,7 +134,7 @@ def readable_ranges(
     change at names that its rules mention, so hidden rows cost no time.
 
     The ranges are in the order of strings, but `key_range` rules compare bytes. So a range may contain
-    hidden binary keys, and the caller must still check each key."""
+    hidden keys: use `readable_keys` to read rows."""
     _, (_, *ends) = prefix_range("key", prefix)
     first, before = part or ("", "")
     low = max(prefix, first, after + _LEAST if after else "")
@@ -125,9 +153,9 @@ def instances(rows: Rows, where: Sequence[str], values: Sequence[str], after: st
 def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) -> tuple[list[LockRow], str]:
     """Return one page of the locks that the token may read, or all of them if `after` is None."""
     page: list[LockRow] = []
-    for where, bounds in readable(prefix, after or "", authorizer, of="lock"):
+    for where, bounds in readable_locks(prefix, after or "", authorizer):
         maximum = -1 if after is None else MAX_LOCKS - len(page)
-        page += rows.locks.select(f"{where} ORDER BY name LIMIT ?", (*bounds, maximum))
+        page += rows.locks.select(f"WHERE {where} ORDER BY name LIMIT ?", (*bounds, maximum))
         if len(page) == MAX_LOCKS and after is not None:
             return page, page[-1].name
     return page, ""

@@ -1,9 +1,10 @@
 """Converts rows to the structs of `messages.client`, as clients see them."""
 
 from collections.abc import Iterable
+from functools import partial
 from hashlib import blake2b
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer, Span
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition, SessionBehavior
 from coordd.messages.coordinate import Coordinate
@@ -25,12 +26,13 @@ from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, CoordinateRow, NodeRow, ServiceRow, SessionRow
 from coordd.state.services import extension_fields
-from coordd.state.topics import KV, key_range
+from coordd.state.topics import KV
 
 _LARGEST_LIST = MAX_FRAME_BYTES // 2
 _KEY_BYTES = "length(CAST(key AS BLOB))"
 _PAIRS_BYTES = f"sum({_KEY_BYTES} + length(value) + 64)"
 _WITHOUT_VALUES = f"SELECT {', '.join(KvRow._fields[:-1])}, x'' FROM kv"  # noqa: S608  no input
+_TOMBSTONE_SINCE = f"kind = '{KV}' AND modify_index > ?"
 _STATUS: dict[str, CheckStatus] = {"passing": "passing", "warning": "warning", "critical": "critical"}
 _BEHAVIOR: dict[str, SessionBehavior] = {"release": "release", "delete": "delete"}
 
@@ -126,10 +128,10 @@ def pairs(stored: Iterable[KvRow], following: str = "") -> KvPairs:
     )
 
 
-def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[KvRow]:
-    """Return the keys in these ranges, optionally without reading their values. Raises:
+def rows_in(rows: Rows, conditions: Iterable[pages.Condition], *, values: bool = True) -> list[KvRow]:
+    """Return the keys that these conditions select, optionally without reading their values. Raises:
     Refused if they are too large."""
-    parts = [key_range("key", low, high) for low, high in ranges]
+    parts = list(conditions)
     _check_size(sum(rows.kv.scalar(_PAIRS_BYTES, f"WHERE {where}", bounds) for where, bounds in parts))
     if values:
         return [row for where, bounds in parts for row in rows.kv.select(f"WHERE {where} ORDER BY key", bounds)]
@@ -141,22 +143,21 @@ def changed_pairs(rows: Rows, query: KvList, authorizer: Authorizer = ALLOW_ALL)
     """Return the changes after `query.since` in the readable ranges of a list. That index must not be
     below the topic floor, or tombstones may be missing. Raises: Refused if the changes are too large."""
     listed, deleted, size = list[KvRow](), list[str](), 0
-    for low, high in pages.readable_ranges(query.prefix, "", authorizer):
-        (keys, bounds), (names, _) = key_range("key", low, high), key_range("name", low, high)
-        written = f"WHERE {keys} AND modify_index > ?"
-        tombstones = f"WHERE kind = '{KV}' AND {names} AND modify_index > ?"
-        values: tuple[str | int, ...] = (*bounds, min(query.since, MAX_INDEX))
-        size += rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", tombstones, values)
-        size += rows.kv.scalar(_PAIRS_BYTES, written, values)
+    since = min(query.since, MAX_INDEX)
+    readable = partial(pages.readable_keys, prefix=query.prefix, authorizer=authorizer)
+    for where, values in readable(rows.topics, matching=(_TOMBSTONE_SINCE, (since,)), column="name"):
+        size += rows.topics.scalar("sum(length(CAST(name AS BLOB)) + 5)", f"WHERE {where}", values)
         _check_size(size)
-        deleted += map(str, rows.topics.column("name", tombstones, values))
-        for row in rows.kv.select(f"{written} ORDER BY key", values):
+        deleted += map(str, rows.topics.column("name", f"WHERE {where}", values))
+    for where, values in readable(rows.kv, matching=("modify_index > ?", (since,))):
+        size += rows.kv.scalar(_PAIRS_BYTES, f"WHERE {where}", values)
+        _check_size(size)
+        for row in rows.kv.select(f"WHERE {where} ORDER BY key", values):
             if query.lasting and not is_persistent(rows, row.key, row.session):
                 deleted.append(row.key)
             else:
                 listed.append(row)
-    readable = pairs(row for row in listed if authorizer.allows("key", row.key, "read"))
-    return KvPairs(readable.pairs, deleted=tuple(key for key in deleted if authorizer.allows("key", key, "read")))
+    return KvPairs(pairs(listed).pairs, deleted=tuple(deleted))
 
 
 def scope_digest(prefix: str, authorizer: Authorizer) -> str:
@@ -166,7 +167,7 @@ def scope_digest(prefix: str, authorizer: Authorizer) -> str:
 
 def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:
     """Return only the names of these keys, without reading the values. Raises: Refused."""
-    parts = list(pages.readable(prefix, "", authorizer))
+    parts = [(f"WHERE {where}", bounds) for where, bounds in pages.readable_keys(rows.kv, prefix, authorizer)]
     _check_size(sum(rows.kv.scalar(f"sum({_KEY_BYTES} + 5)", where, bounds) for where, bounds in parts))
     return [str(key) for where, bounds in parts for key in rows.kv.column("key", f"{where} ORDER BY key", bounds)]
 

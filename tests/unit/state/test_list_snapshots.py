@@ -17,7 +17,7 @@ from coordd.messages import levels
 from coordd.messages.archive import ClearRestore
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.key_bytes import text_of
-from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions, PurgeVersions
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
 from coordd.state import pages, views
 from coordd.state.limits import Limits
@@ -238,6 +238,49 @@ def test_cursors_name_no_hidden_binary_key(
             replies.append(state.value(replace(query, after=replies[-1].next), rules))
         assert "secret" not in repr(replies)
         assert sum(len(getattr(reply, field)) for reply in replies) == len(readable), query
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        KvList("a/", only_index=True),
+        KvList("a/"),
+        KvList("a/", keys_only=True),
+        KvList("a/", after=""),
+        KvList("a/", after="", since=1, with_scope=True),
+    ],
+    ids=["version", "size of pairs", "size of keys", "page", "size of changes"],
+)
+def test_hidden_binary_keys_do_not_change_a_list(state: StateHarness, query: KvList) -> None:
+    rules = with_rules('{"key_range": {"a/m\\u0000a0": "read"}}')
+    for key in "first", "a/n", text_of(b"a/\xff"):
+        state.done(c.KvPut(key, b""))
+    before = state.value(query, rules)
+    for number in range(24):
+        state.done(c.KvPut(hidden := text_of(b"a/\0%0100d" % number), b""))
+        if number % 2:
+            state.done(c.KvDelete(hidden))
+    assert state.value(query, rules) == before
+
+
+@pytest.mark.parametrize("other", [b"a/n", b"a/\xfe"])
+def test_count_of_versions_excludes_hidden_binary_keys(state: StateHarness, other: bytes) -> None:
+    state.done(EnableVersions("a/"))
+    keys = text_of(other), text_of(b"a/\0"), text_of(b"a/\xff")
+    state.run(c.Transaction(tuple(c.Step(change=c.KvPut(key, b"")) for key in keys)))
+    rules = with_rules('{"key_range": {"a/m\\u0000a0": "read"}}')
+    versions = state.get(KeyVersions, ListVersions("a/", recurse=True), rules).versions
+    assert [version.others for version in versions] == [1, 1]
+
+
+def test_lost_version_of_a_hidden_binary_key_is_not_reported(state: StateHarness) -> None:
+    state.done(EnableVersions("a/"))
+    hidden = text_of(b"a/\0")
+    index = state.run(c.Transaction(tuple(c.Step(change=c.KvPut(key, b"")) for key in ("a/n", hidden)))).index
+    state.done(c.KvDelete(hidden))
+    state.done(PurgeVersions(hidden))
+    query, rules = ListVersions("a/", recurse=True, index=index), with_rules('{"key_range": {"a/m\\u0000a0": "read"}}')
+    assert [state.get(KeyVersions, query, token).is_incomplete for token in (ALLOW_ALL, rules)] == [True, False]
 
 
 def test_hidden_changes_affect_neither_the_reply_nor_its_cost(state: StateHarness) -> None:

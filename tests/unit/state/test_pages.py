@@ -14,6 +14,7 @@ from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.client import ReadResult
+from coordd.messages.key_bytes import text_of
 from coordd.messages.pages import next_page
 from coordd.state import pages, topics, views
 from tests.support.state.harness import StateHarness, with_rules
@@ -221,6 +222,27 @@ def test_range_skipping_equals_per_key_authorization(state: StateHarness) -> Non
         whole = state.get(q.Keys, query)
         seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
         assert paginator.result.value == q.Keys(seen), levels
+
+
+@pytest.mark.parametrize("has_range", [False, True])
+def test_binary_rules_and_keys_reveal_no_hidden_key(state: StateHarness, has_range: bool) -> None:
+    rng = random.Random(12)
+
+    def name() -> str:
+        return text_of(bytes(rng.choices(b"\0ab\xff", k=rng.randrange(1, 4))))
+
+    for _ in range(60):
+        state.done(c.KvPut(name(), b""))
+    keys = state.get(q.Keys, q.KvList("", keys_only=True)).keys
+    for _ in range(150):
+        levels = {part: {name(): rng.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
+        levels["key_range"] = {rng.choice(["a\0b", "aa\0ab", "ab\0"]): "read"} if has_range else {}
+        authorizer = with_rules(json.dumps(levels))
+        listed = state.get(q.Keys, q.KvList("", keys_only=True), authorizer).keys
+        readable = {key for key in keys if authorizer.allows("key", key, "read")}
+        assert set(listed) <= readable if has_range else set(listed) == readable, levels
+        [version] = state.get(q.Keys, q.KvList("", only_index=True), authorizer).keys
+        assert int(version.split()[0]) == len(listed), levels
 
 
 def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:

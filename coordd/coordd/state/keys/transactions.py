@@ -24,7 +24,7 @@ from coordd.state.locks import locks
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, NodeRow, ServiceRow
 from coordd.state.services.catalog import spelled
-from coordd.state.topics import KV, KV_PREFIX, Topic, fold
+from coordd.state.topics import KV, KV_PREFIX, Topic, fold, key_range
 from coordd.types import Index
 
 MAX_STEPS = limits.TRANSACTION_STEPS.size
@@ -250,7 +250,7 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
         ranges = list(_within(look.name, shown.readable))
         shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty
         try:
-            matches = views.rows_in(rows, ranges, values=look.value)
+            matches = views.rows_in(rows, (key_range("key", *span) for span in ranges), values=look.value)
         except Refused:
             shown.over_budget = True
             raise

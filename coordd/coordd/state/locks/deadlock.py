@@ -42,8 +42,8 @@ def check_deadlock(rows: Rows, new_request: LockRequestRow) -> None:
 
 def graph(rows: Rows, query: GetLockGraph, authorizer: Authorizer, accessor: str) -> LockGraph:
     waiters: list[WaiterRow] = []
-    for where, bounds in pages.readable(query.prefix, "", authorizer, of="lock"):
-        tail = f"{where} ORDER BY name, sequence LIMIT ?"
+    for where, bounds in pages.readable_locks(query.prefix, "", authorizer):
+        tail = f"WHERE {where} ORDER BY name, sequence LIMIT ?"
         waiters += rows.lock_waiters.select(tail, (*bounds, _MAX_WAITS + 1 - len(waiters)))
     look, waits = _WaitForGraph(rows, _MAX_HOLDERS), []
     for waiter in waiters[:_MAX_WAITS]:

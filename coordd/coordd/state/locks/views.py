@@ -1,7 +1,6 @@
 """Client views of locks: holders, waiters and past holders."""
 
 from collections.abc import Iterable
-from functools import partial
 
 import msgspec
 
@@ -120,23 +119,15 @@ def locked_keys(
         row = rows.kv.get(query.name)
         seen = row is not None and is_locked(row.key, row.session) and authorizer.allows("key", row.key, "read")
         return [_locked_key(row.key, row.session)] if row is not None and seen else [], ""
-    fetch = partial(_page_of_locked_keys, rows, query.prefix, maximum, authorizer)
-    locked, following = pages.visible_page(fetch, after, lambda lock: lock.name, authorizer)
-    return locked, following and KEY_CURSOR_PREFIX + following
-
-
-def _page_of_locked_keys(
-    rows: Rows, prefix: str, maximum: int | None, authorizer: Authorizer, after: str
-) -> tuple[list[LockInfo], str]:
     locked: list[LockInfo] = []
-    for where, bounds in pages.readable(prefix, after, authorizer):
+    for where, bounds in pages.readable_keys(rows.kv, query.prefix, authorizer, after=after, matching=(LOCKED_KEY, ())):
         limit = -1 if maximum is None else maximum - len(locked)
-        tail = f"{where} AND {LOCKED_KEY} ORDER BY key LIMIT ?"
+        tail = f"WHERE {where} ORDER BY key LIMIT ?"
         for held in rows.kv.column("key || char(0) || session", tail, (*bounds, limit)):
             key, _, session = str(held).partition("\0")
             locked.append(_locked_key(key, session))
         if len(locked) == maximum:
-            return locked, locked[-1].name
+            return locked, KEY_CURSOR_PREFIX + locked[-1].name
     return locked, ""
 
 

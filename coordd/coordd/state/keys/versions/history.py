@@ -1,25 +1,23 @@
 """Lists the versions of a key, a prefix or a change, newest first.
 
-Only the key ranges that the token may read are searched, so hidden versions affect neither the
+Only the keys that the token may read are searched, so hidden versions affect neither the
 pages, the cursors nor the counts. A page of a prefix sorts the positions of all its versions. A page
 of a change is in descending key order, and reads only its own rows.
 """
 
-from collections.abc import Callable
 from functools import cache, partial
 from typing import NamedTuple, cast
 
-from coordd.access.authorizer import Authorizer, Span
+from coordd.access.authorizer import EVERYTHING, Authorizer, Span
+from coordd.messages.key_bytes import ordered_part
 from coordd.messages.key_versions import MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
 from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state import pages
-from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys.kv import unsigned
 from coordd.state.keys.versions import prefixes, store
 from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow
 from coordd.state.keys.versions.store import content
 from coordd.state.rows import Rows
-from coordd.state.topics import key_range
 
 _MAX_DIGITS = 18
 _OF_CHANGE = "epoch = ? AND change = ?"
@@ -52,47 +50,37 @@ def listed(rows: Rows, query: ListVersions, authorizer: Authorizer, accessor: st
     after, limit = _parse_cursor(query.after), max(1, min(query.limit, MAX_PAGE))
     if rows.homes.count and (cluster := rows.places.owners(query.key)[0][0]):
         raise Refused(Conflict.VERSIONS_IN_GROUP, query.key[:64], cluster)
-    only_key = None if query.recurse else (query.key, query.key + "\0")
-    ranges = list(pages.readable_ranges(query.key, "", authorizer, only_key))
+    only_key = _only_key(query)
     is_enabled = any(
         any(pages.readable_ranges(max(prefix, query.key), "", authorizer, only_key))
         for prefix in prefixes.overlapping(rows, query.key)
     )
     positions, is_incomplete = [], False
     if not query.index:
-        positions = _visible(partial(_newest, rows, ranges), after, limit + 1, authorizer)
+        positions = _newest(rows, query, authorizer, after, limit + 1)
     elif (change := _find_change(rows, query.index)) is not None:
-        positions = _visible(partial(_in_change, rows, change, ranges), after, limit + 1, authorizer)
-        is_incomplete = bool(positions) and _has_lost(change, ranges)
+        positions = _in_change(rows, change, query, authorizer, after, limit + 1)
+        is_incomplete = bool(positions) and _has_lost(change, query, authorizer)
     is_recorded = is_enabled and (query.recurse or rows.kv.get(query.key) is not None)
-    if is_recorded or positions or ((is_enabled or after) and _newest(rows, ranges, None, 1)):
+    if is_recorded or positions or ((is_enabled or after) and _newest(rows, query, authorizer, None, 1)):
         positions = sorted([*positions, *_markers(rows, query.index, after)], reverse=True)
     versions = _page(rows, positions[:limit], authorizer, with_previous=query.previous)
     cursor = positions[len(versions) - 1].cursor() if len(versions) < len(positions) else ""
     return KeyVersions(versions, cursor, is_enabled, is_incomplete)
 
 
-def _visible(
-    find: Callable[[_Position | None, int], list[_Position]],
-    after: _Position | None,
-    limit: int,
-    authorizer: Authorizer,
+def _only_key(query: ListVersions) -> Span | None:
+    return None if query.recurse else (query.key, query.key + "\0")
+
+
+def _newest(
+    rows: Rows, query: ListVersions, authorizer: Authorizer, after: _Position | None, limit: int
 ) -> list[_Position]:
-    """Return at least `limit` positions, or all, without the hidden keys of `pages.readable_ranges`."""
-    visible, count = list[_Position](), limit
-    while True:
-        positions = sorted(find(after, count), reverse=True)[:count]
-        visible += (position for position in positions if authorizer.allows("key", position.key, "read"))
-        if len(positions) < count or len(visible) >= limit:
-            return visible
-        after, count = positions[-1], max(limit, MAX_PAGE)
-
-
-def _newest(rows: Rows, ranges: list[Span], after: _Position | None, limit: int) -> list[_Position]:
+    """Return the newest `limit` readable positions in any order, and possibly some older ones."""
     positions: list[_Position] = []
     older = " AND (+epoch, entry, key, number) < (?, ?, ?, ?)" if after else ""
-    for low, high in ranges if rows.key_versions.count else ():
-        where, bounds = key_range("key", low, high)
+    readable = pages.readable_keys(rows.key_versions, query.key, authorizer, part=_only_key(query))
+    for where, bounds in readable if rows.key_versions.count else ():
         sql = f"SELECT epoch, entry, key, number FROM key_versions WHERE {where}{older}"  # noqa: S608  no input
         matches = rows.look(f"{sql} ORDER BY 1 DESC, 2 DESC, 3 DESC, 4 DESC LIMIT ?", (*bounds, *(after or ()), limit))
         positions += map(_Position._make, matches)
@@ -107,23 +95,29 @@ def _find_change(rows: Rows, index: int) -> KeyChangeRow | None:
 
 
 def _in_change(
-    rows: Rows, change: KeyChangeRow, ranges: list[Span], after: _Position | None, limit: int
+    rows: Rows, change: KeyChangeRow, query: ListVersions, authorizer: Authorizer, after: _Position | None, limit: int
 ) -> list[_Position]:
     positions: list[_Position] = []
-    start: list[SqlValue]
-    older, start = (" AND (+key, number) < (?, ?)", [after.key, after.number]) if after else ("", [])
-    for low, high in reversed(ranges):
-        end = after.key + "\0" if after and not "" < high <= after.key else high
-        where, bounds = key_range("key", low, end)
-        sql = f"SELECT epoch, change, key, number FROM key_versions WHERE {_OF_CHANGE} AND {where}{older}"  # noqa: S608
-        values: list[SqlValue] = [change.epoch, change.change, *bounds, *start, limit - len(positions)]
-        positions += map(_Position._make, rows.look(f"{sql} ORDER BY key DESC, number DESC LIMIT ?", values))
+    first, end = _only_key(query) or EVERYTHING
+    matching: pages.Condition = _OF_CHANGE, (change.epoch, change.change)
+    if after:
+        end = end if "" < end <= after.key else after.key + "\0"
+        matching = f"{_OF_CHANGE} AND (+key, number) < (?, ?)", (*matching[1], after.key, after.number)
+    readable = pages.readable_keys(rows.key_versions, query.key, authorizer, part=(first, end), matching=matching)
+    for where, values in reversed(list(readable)):
+        sql = (
+            f"SELECT epoch, change, key, number FROM key_versions WHERE {where} ORDER BY key DESC, number DESC LIMIT ?"  # noqa: S608
+        )
+        positions += map(_Position._make, rows.look(sql, (*values, limit - len(positions))))
     return positions
 
 
-def _has_lost(change: KeyChangeRow, ranges: list[Span]) -> bool:
+def _has_lost(change: KeyChangeRow, query: ListVersions, authorizer: Authorizer) -> bool:
+    """Return whether the change may have lost a readable version. The keys within a merged range are unknown."""
     lost = store.lost_ranges(change.lost)
-    return any(low <= last and not "" < high <= first for first, last in lost for low, high in ranges)
+    lost = [(first, last) for first, last in lost if first != last or authorizer.allows("key", first, "read")]
+    ranges = pages.readable_ranges(query.key, "", authorizer, _only_key(query))
+    return any(low <= last and not "" < high <= first for low, high in ranges for first, last in lost)
 
 
 def _markers(rows: Rows, index: int, after: _Position | None) -> list[_Position]:
@@ -162,9 +156,10 @@ def _count_others(rows: Rows, authorizer: Authorizer, epoch: int, index: int) ->
     [first], [last] = (
         rows.key_versions.column(bound, f"WHERE {_OF_CHANGE}", (epoch, index)) for bound in ("min(key)", "max(key)")
     )
-    readable = pages.readable("", "", authorizer, (str(first), f"{last!s}\0"))
-    count = partial(rows.key_versions.scalar, "count(*)")
-    return sum(count(f"{where} AND {_OF_CHANGE}", (*bounds, epoch, index)) for where, bounds in readable) - 1
+    # Where the ranges begin must not depend on a binary key, which may be hidden.
+    part, matching = (ordered_part(str(first)), f"{last!s}\0"), (_OF_CHANGE, (epoch, index))
+    readable = pages.readable_keys(rows.key_versions, "", authorizer, part=part, matching=matching)
+    return max(0, sum(rows.key_versions.scalar("count(*)", f"WHERE {where}", values) for where, values in readable) - 1)
 
 
 def _version(
