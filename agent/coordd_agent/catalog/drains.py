@@ -17,6 +17,6 @@ def with_effects(
         if service_id in reasons:
             effect = drain.effect(service_id, reasons[service_id])
             local = by_id.get(effect.id)
-            if local is None or (local.check.status, local.check.service_id) != ("critical", service_id):
+            if local is None or not drain.is_local(local.check, service_id):
                 by_id[effect.id] = CheckInfo(node, effect, name, tags, create_index=0, modify_index=0)
     return [by_id[key] for key in sorted(by_id)]

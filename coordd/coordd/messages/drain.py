@@ -83,6 +83,12 @@ def is_effect(check: CheckDefinition) -> bool:
     return check.name == EFFECT_NAME and check == effect(check.service_id, check.notes)
 
 
+def is_local(check: CheckDefinition, service_id: str) -> bool:
+    """Return whether a check with the id `maintenance_id(service_id)` is a local version. The state also
+    excludes checks of the type `session`, which agents don't have."""
+    return (check.status, check.service_id) == ("critical", service_id) and not is_effect(check)
+
+
 def reasons(checks: Iterable[CheckDefinition]) -> dict[str, str]:
     """Return the reason of each drain among one node's checks, by the instance's id, or by "" for the node."""
     return {check.id.removeprefix(RECORD): check.notes for check in checks if is_record(check)}

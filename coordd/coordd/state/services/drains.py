@@ -55,8 +55,7 @@ def apply(rows: Rows, command: SetDrain) -> Done:
 def _is_local(rows: Rows, check: CheckDefinition, service_id: str) -> bool:
     """Return whether a check with the id for maintenance is a local version. A new session would make
     a session check passing."""
-    is_critical = (check.status, check.service_id) == ("critical", service_id)
-    return is_critical and not drain.is_effect(check) and not session_checks.follows_a_session(rows, check)
+    return drain.is_local(check, service_id) and not session_checks.follows_a_session(rows, check)
 
 
 def count(rows: Rows, node: str) -> int:
