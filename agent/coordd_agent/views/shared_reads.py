@@ -201,7 +201,7 @@ class SharedReads:
                     return
                 result = pages.result
         except Exception as error:
-            result = to_client_error(error)
+            result = to_client_error(error).with_traceback(None)  # this frame refers to the error
         self._end(read, result)
 
     def _end(self, read: _SharedRead, result: ReadResult | CoorddError) -> None:

@@ -44,7 +44,7 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol.deltas import difference, entries_of
 from coordd.client.protocol.progress import STALE_S
 from coordd.client.protocol.subscriptions import without_expiry
-from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, TransportError
+from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, RequestError, TransportError
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import (
@@ -420,19 +420,21 @@ class Subscriptions:
                     self._borrowed_bytes -= shared.borrowed_bytes
                     shared.borrowed_bytes = 0
 
-    async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
+    async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View | RequestError:
         """Wait until something that the query asks for has changed after `index`, and return the
-        view that says so. Its value may be missing. Raises: as `subscribe`.
+        view that says so. Its value may be missing.
 
-        A result from a state before `known`, or with `reset`, is returned at once.
+        A result from a state before `known`, or with `reset`, is returned at once. So is a permanent
+        error with which a server has ended the subscription. Raises: the other errors of `subscribe`.
         """
         whole = _Key(query, token)
         if whole.is_streamed and not self._is_remote:
             await self._authenticate(whole)
             has_capacity = self._streamed_bytes < MAX_STREAMED_BYTES and len(self._loading) < MAX_LOADING
             if has_capacity or whole in self._shared:
-                with contextlib.suppress(InvalidError):  # a single entry may exceed the size of a response
-                    return await self._wait_past(whole, index, known)
+                outcome = await self._wait_past(whole, index, known)
+                if not isinstance(outcome, InvalidError):  # a single entry may exceed the size of a response
+                    return outcome
         if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):
             # The result may be very large, and only its index counts here.
             query = msgspec.structs.replace(query, only_index=True)
@@ -447,9 +449,14 @@ class Subscriptions:
         view = shared.view if shared is not None else None
         return view if view is not None and view.changed and not view.filtered else None
 
-    async def _wait_past(self, key: _Key, index: Index, known: Index) -> View:
+    async def _wait_past(self, key: _Key, index: Index, known: Index) -> View | RequestError:
         with self._following(key) as shared:
-            return await shared.past(index, known)
+            try:
+                return await shared.past(index, known)
+            except RequestError as error:
+                if error.retryable:
+                    raise
+                return error.with_traceback(None)  # these frames refer to `shared`
 
     async def latest(self, query: AnyQuery, token: str, index: Index = 0, wait_s: float = 0.0) -> Latest:
         """Return the last result, after waiting up to `wait_s` for a change after `index`. Raises:
