@@ -289,7 +289,7 @@ class Agent:
             self._control,
             self._overlay,
             self._authorizers,
-            OwnDrains(self._cache, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)),
+            OwnDrains(self._client, self._cache, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)),
             self._containers if self._settings.containers.socket else None,
         )
         self._audit = self._make_audit()
