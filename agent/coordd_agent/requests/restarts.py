@@ -3,13 +3,13 @@
 The caller polls, and each poll reads the catalog and applies `services/restarts.py`. A restart whose
 caller stops polling is stopped. Only the `Restart` is saved: after a restart of the agent, the drain,
 the count of passes, the observation and the time for which a failure is shown begin again.
+`restart_observation.py` has the observation.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Collection
-from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias, TypeVar
 
@@ -20,6 +20,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, RequestError
 from coordd.messages import drain
+from coordd.messages.client import ReadResult
 from coordd.messages.definition import in_maintenance
 from coordd.messages.local import FAILURE_SHOWN_S, ChangeRestart, PollChecks, PollRestart
 from coordd.messages.node_check import NODE_CHECK
@@ -30,6 +31,7 @@ from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.requests.control import Control
+from coordd_agent.requests.restart_observation import RestartObserver
 from coordd_agent.services import restarts
 from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registrations import Registrations, Restart, unknown_service
@@ -49,17 +51,6 @@ _READ_S = 5.0
 _FAILURE_NOT_SHOWN = RestartProgress(
     "blocked", "the catalog does not show the failure yet", "`coordctl info` and `coordctl members` show what is down."
 )
-
-
-@dataclass
-class _Observed:
-    """An instance that has returned to DNS, while its restart keeps the turn."""
-
-    restart: Restart
-    began_in_maintenance: bool
-    since: float | None = None
-    """Since when the instance has been in DNS and passing."""
-    failure: str = ""
 
 
 class Restarts:
@@ -88,9 +79,8 @@ class Restarts:
         """For how many seconds the catalog has shown a failed ticket, by the ticket's id. An outage pauses the count."""
         self._is_catalog_readable = True
         """Whether the last read for `_shown_s` has succeeded."""
-        self._observed: dict[str, _Observed] = {}
-        """By service name in lower case."""
-        runner.on_change = self._update_observed
+        self._observer = RestartObserver(registry, registrar, runner, anti_entropy, self._is_healthy)
+        runner.on_change = self._observer.update
 
     async def run(self) -> None:
         """Stop the restarts whose callers have gone, and time the failed ones, until cancelled."""
@@ -118,9 +108,7 @@ class Restarts:
         """Return those of this host's tickets that the catalog shows as failed, or None in an outage."""
         query = ListChecks(node=self._anti_entropy.node.name, ids=ticket_ids)
         try:
-            result = await self._control.client.ask(
-                request_types.read(query, consistency="consistent", timeout=_READ_S)
-            )
+            result = await self._read_consistent(query, _READ_S)  # it may be filtered: only own tickets count
         except CoorddError:
             return None
         return {
@@ -163,7 +151,7 @@ class Restarts:
             return await self._change(body, authorize, budget_s)
         restart = restart_of(self._registry.registered, body.service_id)
         if restart is None or restart.run != body.run or restart.phase == "failed":
-            return _lost(restart, body.run)
+            return restarts.lost(restart, body.run)
         self._silence[restart.service_name] = 0
         if restart.phase != "running":
             return await self._poll_turn(restart, body, authorizer, time.monotonic() + budget_s)
@@ -197,7 +185,7 @@ class Restarts:
             self._silence[restart.service_name] = 0
             return DONE
         if body.action == "finish" and restart is not None and restart.run == run:
-            return _lost(restart, run)
+            return restarts.lost(restart, run)
         problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s), service_id)).problem
         outcome = _outcome(restart, run) if body.action == "stop" else ""
         return RestartProgress("done", problem and f"the catalog does not know yet: {problem}", outcome=outcome)
@@ -333,7 +321,7 @@ class Restarts:
 
     def _is_healthy(self, restart: Restart) -> bool:
         known, owners = self._registry.registered, ("", restart.instance_id)
-        if known.instance_of(restart) is None or _is_in_maintenance(known, restart):
+        if known.instance_of(restart) is None or restarts.is_in_maintenance(known, restart):
             return False
         # An alias may be critical only because it mirrors the drain.
         states = (row for row in self._registry.checks.values() if row.service_id in owners)
@@ -344,8 +332,7 @@ class Restarts:
         return [info for info in checks if info.check.id in query.ids and not info.check.service_id]
 
     async def _read(self, query: Query, kind: type[T], deadline: float) -> T:
-        request = request_types.read(query, consistency="consistent", timeout=max(0.001, deadline - time.monotonic()))
-        result = await self._control.client.ask(request)
+        result = await self._read_consistent(query, max(0.001, deadline - time.monotonic()))
         if result.filtered:
             raise DeniedError(
                 "the agent's own token may not read all nodes and services, so it could miss another host's "
@@ -353,6 +340,9 @@ class Restarts:
                 reason=AGENT_READS_FILTERED,
             )
         return request_types.expect(result.value, kind)
+
+    async def _read_consistent(self, query: Query, timeout_s: float) -> ReadResult:
+        return await self._control.client.ask(request_types.read(query, consistency="consistent", timeout=timeout_s))
 
     # --- after the command --------------------------------------------------------------------------------------------
 
@@ -365,7 +355,7 @@ class Restarts:
             return progress
         if request.requires_check and self._lacks_checks(known, instance_id):
             return RestartProgress("wait", f"waiting for {instance_id} to have a check")
-        if _is_in_maintenance(known, restart):
+        if restarts.is_in_maintenance(known, restart):
             warning = f"{instance_id} stays out of DNS, because it or its host is in maintenance"
             return RestartProgress("done", "; ".join(filter(None, (progress.text, warning))))
         return progress
@@ -402,72 +392,16 @@ class Restarts:
         names = restarts.containers_of(self._registry.registered, request.service_id)
         return not all(map(self._containers.current, names))
 
-    # --- observation --------------------------------------------------------------------------------------------------
-
     async def _poll_observed(
         self, restart: Restart, request: PollRestart, authorizer: Authorizer, budget_s: float
     ) -> RestartProgress:
-        service_id, run, name = request.service_id, request.run, restart.service_name.lower()
         if not restart.has_returned:
             if (progress := self._poll_instance(restart, request, authorizer)).state != "done":
                 return progress
-            await self._registrar.change(partial(restarts.return_to_dns, service_id=service_id, run=run))
-        self._update_observed()
-        self._runner.hurry(restarts.checks_to_pass(self._registry.registered, restart.instance_id))
-        problem = ""
-        if name in self._observed and self._observed[name].since is None:
-            problem = (await self._anti_entropy.push(min(_PUSH_S, budget_s), restart.instance_id)).problem
-        if (observed := self._observed.get(name)) is None or observed.restart.run != run:
-            return _lost(self._registry.registered.restarts.get(name), run)
-        if failure := observed.failure:
             await self._registrar.change(
-                partial(restarts.stop, service_id=service_id, run=run, failure=failure, drain=True)
+                partial(restarts.return_to_dns, service_id=request.service_id, run=request.run)
             )
-            return RestartProgress("lost", failure)
-        if problem:
-            return RestartProgress("blocked", f"the catalog does not know yet: {problem}")
-        if not self._is_passing(observed):
-            return RestartProgress("wait", f"waiting for {restart.instance_id} to be in DNS, with passing checks")
-        if observed.since is None:
-            observed.since = time.monotonic()
-        if (remaining_ms := request.observe_ms - int((time.monotonic() - observed.since) * 1000)) > 0:
-            return RestartProgress("wait", f"observing {restart.instance_id}", remaining_ms=remaining_ms)
-        return DONE
-
-    def _update_observed(self) -> None:
-        """Follow every change of the checks, because a check may be critical only between two polls."""
-        known, before = self._registry.registered, self._observed
-        self._observed = {
-            name: before[name]
-            if name in before and before[name].restart == row
-            else _Observed(row, _is_in_maintenance(known, row))
-            for name, row in known.restarts.items()
-            if row.phase == "running" and row.has_returned
-        }
-        for observed in self._observed.values():
-            if known.instance_of(observed.restart) is None:
-                observed.failure = observed.failure or "the instance deregistered during the observation"
-            elif self._has_critical_check(observed.restart):
-                observed.failure = observed.failure or "a check turned critical during the observation"
-            elif not self._is_passing(observed):
-                observed.since = None
-
-    def _has_critical_check(self, restart: Restart) -> bool:
-        own = restarts.own_checks(self._registry.registered, restart.instance_id)
-        return any(self._registry.checks[key].status == "critical" for key in own)
-
-    def _is_passing(self, observed: _Observed) -> bool:
-        """Ignore an operator's drain, and maintenance from before the observation: the instance can't
-        return to DNS, so only its checks are observed."""
-        known, restart = self._registry.registered, observed.restart
-        # The status does not suffice: `failures_before_critical` keeps a check passing while its probes fail.
-        if not all(map(self._runner.is_fresh, restarts.own_checks(known, restart.instance_id))):
-            return False
-        return self._is_healthy(restart) or (observed.began_in_maintenance and _is_in_maintenance(known, restart))
-
-
-def _is_in_maintenance(known: Registrations, restart: Restart) -> bool:
-    return "" in known.maintenance or restart.instance_id in known.maintenance
+        return await self._observer.poll(restart, request, min(_PUSH_S, budget_s))
 
 
 def _outcome(restart: Restart | None, run: str) -> str:
@@ -479,11 +413,6 @@ def _outcome(restart: Restart | None, run: str) -> str:
 def _position(ticket: CheckInfo) -> tuple[int, str]:
     """Return a ticket's place in the queue. After a restore, create indexes may be equal."""
     return ticket.create_index, ticket.node.lower()
-
-
-def _lost(restart: Restart | None, run: str) -> RestartProgress:
-    is_own = restart is not None and restart.run == run
-    return RestartProgress("lost", restart.failure if restart and is_own else "it was abandoned or resumed meanwhile")
 
 
 def _behind_sibling(restart: Restart) -> RestartProgress:

@@ -352,3 +352,13 @@ def _lack_of_instances(name: str, min_healthy: int, seen: Observation) -> Restar
     text = f"too few other instances of {name} are healthy: {seen.serving}, and --min-healthy is {min_healthy}"
     command = shell_command("coordctl services list {}", name)
     return RestartProgress("blocked", text, f"`{command}` shows them. Repair one, or {skip}")
+
+
+def is_in_maintenance(known: Registrations, restart: Restart) -> bool:
+    return "" in known.maintenance or restart.instance_id in known.maintenance
+
+
+def lost(restart: Restart | None, run: str) -> RestartProgress:
+    """Return the reply to a caller whose restart has failed, or was taken from it."""
+    is_own = restart is not None and restart.run == run
+    return RestartProgress("lost", restart.failure if restart and is_own else "it was abandoned or resumed meanwhile")
