@@ -11,11 +11,9 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import replace
 from pathlib import Path
-
-import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.host_proofs import mark_of
@@ -28,7 +26,7 @@ from coordd.messages.coordinate import Coordinates, ListCoordinates
 from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import close_all, open_audit
 from coordd.settings.config import split_seed
-from coordd.types import Index, ServerId, server_name
+from coordd.types import Index, server_name
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.local_permissions import may_see_server
@@ -48,6 +46,7 @@ from coordd_agent.httpserver.audit import Audit
 from coordd_agent.identity.enrolment import Enrolment
 from coordd_agent.identity.guard import ClusterGuard
 from coordd_agent.identity.join_check import JoinCheck
+from coordd_agent.identity.known_servers import KnownServers
 from coordd_agent.info import Metrics
 from coordd_agent.listeners import Components, Listeners
 from coordd_agent.requests.agent_info import AboutAgent
@@ -81,7 +80,6 @@ from coordd_agent.views.table import Subscriptions
 
 log = logging.getLogger(__name__)
 
-_FALLBACK_DELAY_S = 10.0
 _SWEEP_S = 30.0
 _FIRST_HEARTBEAT_S = 2.0
 """How long the first heartbeat may wait for the catalog to be up to date."""
@@ -116,14 +114,22 @@ class Agent:
         self._audit_file = open_audit(settings.audit)
         self._persistence = Persistence(settings.data_dir)
         self._registry = self._create_registry(settings)
-        saved, identity = self._load_identity()
+        members = self._persistence.members()
+        saved, identity = self._load_identity(members)
         self._identity = identity
-        remembered, self._fallback_servers = identity.servers.learned, identity.servers.fallback
-        servers = (*self._configured_servers, *remembered, *identity.servers.join_ports)
+        self._servers = KnownServers(
+            self._configured_servers,
+            identity.servers,
+            members,
+            self._persistence,
+            lambda: self._client,
+            self._start_if_running,
+        )
+        servers = (*self._configured_servers, *identity.servers.learned, *identity.servers.join_ports)
         self._host = Host(replace(settings, node=identity.name), identity.saved.node_id, servers, deps.host_proofs())
         node = self._host.node
         run = self._run = self._persistence.new_run()
-        self._client = self._make_client(remembered)
+        self._client = self._make_client()
         self._guard = ClusterGuard(
             self._client, self._persistence, self._configured_servers, deps.connector, self._spawn
         )
@@ -156,7 +162,7 @@ class Agent:
         self._persistence.save_identity(saved, identity.saved)
         self._persistence.begin_run(run)
 
-    def _load_identity(self) -> tuple[Saved, Identity]:
+    def _load_identity(self, members: tuple[ServerInfo, ...]) -> tuple[Saved, Identity]:
         """Return the files as they are, and the identity to start with."""
         settings = self._settings
         self._configured = configured = Configured(
@@ -168,12 +174,10 @@ class Agent:
             join=frozenset(split_seed(seed)[1] for seed in settings.join),
         )
         saved = self._persistence.identity(with_token=configured.enrols)
-        self._saved_members = self._persistence.members()
-        self._members_index = self._persistence.members_index()
         saved = replace(
             saved,
-            raft_addresses=tuple(member.raft_address for member in self._saved_members),
-            join_ports=frozenset(member.join_port for member in self._saved_members) - {0},
+            raft_addresses=tuple(member.raft_address for member in members),
+            join_ports=frozenset(member.join_port for member in members) - {0},
         )
         identity = decide(configured, saved, fresh_values())
         self._is_renamed = saved.name not in ("", identity.saved.name)
@@ -185,23 +189,18 @@ class Agent:
             log.warning("all configured servers were replaced; discarding previously discovered servers")
         return saved, identity
 
-    def _make_client(self, remembered: Mapping[str, str]) -> AsyncClient:
+    def _make_client(self) -> AsyncClient:
+        initial = self._identity.servers
         client = AsyncClient(
             self._configured_servers.items(),
             token=self._tokens.agent,
             name=f"agent {self._host.node.name}",
-            on_servers=self._servers_learned,
+            on_servers=self._servers.servers_learned,
             on_members=self._members_changed,
-            other_keys={
-                **remembered,
-                **self._fallback_servers,
-            },  # the configuration may still have a server's former key
+            other_keys={**initial.learned, **initial.fallback},  # the configuration may have a server's former key
             connector=self._deps.connector,
         )
-        client.also_ask(remembered or self._identity.servers.join_ports)
-        self._has_saved_servers = self._identity.servers.is_same_cluster
-        self._saved_members = self._saved_members if self._has_saved_servers else ()
-        self._seeds = _named_by_address(remembered or self._configured_servers)
+        client.also_ask(initial.learned or initial.join_ports)
         return client
 
     def _make_runner(self, node: str) -> CheckRunner:
@@ -379,10 +378,11 @@ class Agent:
 
     def _restore(self) -> None:
         """Restore what the last run knew about its cluster, before the client connects."""
-        if self._has_saved_servers:
+        is_same_cluster = self._identity.servers.is_same_cluster
+        if is_same_cluster:
             self._last_known.restore()
             self._cache.withhold_restored()
-        self._guard.restore(has_saved_servers=self._has_saved_servers, cached_acl=self._authorizers.enabled)
+        self._guard.restore(has_saved_servers=is_same_cluster, cached_acl=self._authorizers.enabled)
         self._guard.accept(self._settings.accept_cluster)
         if self._guard.is_active and self._authorizers.enabled is False:  # the disk cache is written less often
             self._authorizers.enabled = True
@@ -401,7 +401,7 @@ class Agent:
             self._registrar.run(),
             self._critical.run(),
             self._local_requests.restarts.run(),
-            self._try_fallback_servers(),
+            self._servers.try_fallback_servers(),
             Invalidator(
                 self._client,
                 self._authorizers,
@@ -533,7 +533,7 @@ class Agent:
             ui_enabled=settings.ui,
             dashboard_url=settings.dashboard_url,
             datacenters=self._datacenters,
-            list_former_servers=lambda: self._saved_members or self._seeds,
+            list_former_servers=lambda: self._servers.former_members,
         )
         return Components(
             about=about,
@@ -577,36 +577,26 @@ class Agent:
         task.add_done_callback(lambda _: work.close())  # it may have been cancelled before it began
         return task
 
-    async def _try_fallback_servers(self) -> None:
-        await asyncio.sleep(_FALLBACK_DELAY_S)
-        if self._fallback_servers and not self._client.connected:
-            log.warning("no configured server responds; trying previously discovered servers")
-            self._client.also_ask(self._fallback_servers)
+    def _start_if_running(self, work: Coroutine[None, None, None]) -> None:
+        if self._is_running:
+            self._start(work)
+        else:
+            work.close()
 
-    def _members_changed(self, servers: tuple[ServerInfo, ...]) -> None:
-        members = tuple(msgspec.structs.replace(server, leader=False) for server in servers)
+    def _members_changed(self, members: tuple[ServerInfo, ...]) -> None:
         if not self._is_running:
             return
         self._guard.update()
         self._join_check.members_changed(members)
         self._start(self._publish_servers())
-        index = self._client.cluster_members_index
-        if not self._has_outdated_members() and (members != self._saved_members or index != self._members_index):
-            self._saved_members, self._members_index = members, index
-            self._start(self._persistence.save_members(members, index))
-
-    def _has_outdated_members(self) -> bool:
-        """Return whether the client's list is older than the saved one, and no leader confirms it."""
-        is_older = bool(self._saved_members) and self._client.cluster_members_index < self._members_index
-        return is_older and not any(server.leader for server in self._client.cluster_members)
+        self._servers.members_changed(members)
 
     def _token_validated(self) -> None:
         self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
         self._cache.renew_hidden()
         awaits_token = self._configured.enrols and self._permissions.state == "anonymous"
         self._unwritable.set_rules(None if awaits_token else self._permissions.rules)
-        if self._is_running:
-            self._start(self._publish_servers())  # the token may be new
+        self._start_if_running(self._publish_servers())  # the token may be new
 
     async def _permissions_changed(self) -> None:
         if self._authorizers.enabled:
@@ -625,8 +615,7 @@ class Agent:
         self._show_servers(authorizer)
 
     def _show_servers(self, authorizer: Authorizer) -> None:
-        listed = () if self._has_outdated_members() else self._client.cluster_members
-        servers = listed or self._saved_members
+        servers = self._servers.members
         visible = tuple(server for server in servers if may_see_server(authorizer, server_name(server.id)))
         if visible != self._cache.server_list:
             self._cache.server_list = visible
@@ -694,15 +683,6 @@ class Agent:
         self._resolver.view_changed(query)
         self._last_known.changed(query)
 
-    def _servers_learned(self, servers: Mapping[str, str]) -> None:
-        for address, key in self._configured_servers.items():
-            if servers.get(address, key) != key:
-                log.warning("%s has a different key than in [[servers]]; update the configuration", address)
-        if self._identity.servers.join_ports and not self._client.cluster_members:
-            return  # no server has proved the new key yet
-        if self._is_running and (self._client.connected or not self._fallback_servers):
-            self._start(self._persistence.save_servers(servers, self._configured_servers))
-
 
 def _make_socket_directory(socket: Path) -> None:
     try:
@@ -716,10 +696,3 @@ def _make_socket_directory(socket: Path) -> None:
 
 async def _wait_for(event: asyncio.Event) -> None:
     await event.wait()
-
-
-def _named_by_address(keys: Mapping[str, str]) -> tuple[ServerInfo, ...]:
-    """Return a server list for an agent that knows only the servers' addresses and public keys."""
-    return tuple(
-        ServerInfo(ServerId(address), "", address, key, voter=True, leader=False) for address, key in keys.items()
-    )

@@ -132,7 +132,7 @@ class Observed:
 
 
 @dataclass(frozen=True)
-class KnownServers:
+class InitialServers:
     learned: Mapping[str, str]
     """Servers to use alongside the seeds."""
     fallback: Mapping[str, str]
@@ -149,7 +149,7 @@ class Identity:
     name: str
     saved: Saved
     """The id, the token and the other files. They must be on disk before `action` begins."""
-    servers: KnownServers
+    servers: InitialServers
     action: Action
 
 
@@ -165,7 +165,7 @@ def decide(configured: Configured, saved: Saved, fresh: Fresh, observed: Observe
     if observed is not None:
         saved, action = _next_step(saved, fresh, observed, _own_node(observed.former, configured.marks))
     kept_name = saved.rename.kept_name if saved.rename else ""
-    return Identity(kept_name or name, saved, _known_servers(configured, saved), action)
+    return Identity(kept_name or name, saved, _initial_servers(configured, saved), action)
 
 
 def _own_node(node: FormerNode | None, marks: frozenset[str]) -> FormerNode | None:
@@ -208,18 +208,18 @@ def _replace_secret(saved: Saved, fresh: Fresh, observed: Observed) -> tuple[Sav
     return replace(saved, pending_secret=saved.pending_secret or fresh.secret), "enrol"
 
 
-def _known_servers(configured: Configured, saved: Saved) -> KnownServers:
+def _initial_servers(configured: Configured, saved: Saved) -> InitialServers:
     """Keep the learned servers unless the seeds were replaced, which moves the agent to another cluster."""
     servers, keys = saved.servers, set(configured.seeds.values())
     if saved.seeds == configured.seeds or not keys.isdisjoint(servers.values()):
-        return KnownServers(servers, {}, bool(servers))
+        return InitialServers(servers, {}, bool(servers))
     if saved.seeds is None:
-        return KnownServers({}, servers, bool(servers))
+        return InitialServers({}, servers, bool(servers))
     if configured.join.isdisjoint(saved.seeds):
-        return KnownServers({}, {}, is_same_cluster=False)
+        return InitialServers({}, {}, is_same_cluster=False)
     if keys.isdisjoint(saved.seeds.values()):  # the secret was rotated, or `join` now leads to another cluster
-        return KnownServers({}, {}, is_same_cluster=False, join_ports=_join_ports(configured, saved))
-    return KnownServers(servers, {}, bool(servers))
+        return InitialServers({}, {}, is_same_cluster=False, join_ports=_join_ports(configured, saved))
+    return InitialServers(servers, {}, bool(servers))
 
 
 def _join_ports(configured: Configured, saved: Saved) -> dict[str, str]:

@@ -5,7 +5,16 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from coordd_agent.services.identity import Configured, FormerNode, Fresh, KnownServers, Observed, Rename, Saved, decide
+from coordd_agent.services.identity import (
+    Configured,
+    FormerNode,
+    Fresh,
+    InitialServers,
+    Observed,
+    Rename,
+    Saved,
+    decide,
+)
 
 FRESH = Fresh("id2", "secret2")
 HOST = Configured(hostname="new", enrols=True, marks=frozenset({"machine", "boot"}))
@@ -95,28 +104,28 @@ def test_only_an_unanswered_enrolment_keeps_its_secret(saved: Saved, observed: O
 
 
 LEARNED = {"10.0.0.1:1": "key of s1"}
-SAME, MOVED = KnownServers(LEARNED, {}, True), KnownServers({}, {}, False)
+SAME, MOVED = InitialServers(LEARNED, {}, True), InitialServers({}, {}, False)
 SEEDS = {
     "unchanged": ({"a:2": "k"}, {"a:2": "k"}, False, SAME),
     "a member's key": ({"a:2": "k"}, {"b:1": "key of s1"}, False, SAME),
     "other static keys": ({"a:2": "k"}, {"a:2": "k2"}, False, MOVED),
     "join extended": ({"a:2": "k"}, {"a:2": "k", "b:2": "k"}, True, SAME),
-    "secret rotated": ({"a:2": "k"}, {"a:2": "k2"}, True, KnownServers({}, {}, False, {"10.0.0.1:2": "k2"})),
+    "secret rotated": ({"a:2": "k"}, {"a:2": "k2"}, True, InitialServers({}, {}, False, {"10.0.0.1:2": "k2"})),
     "new key, SRV name": (
         {"_c._tcp.a": "k"},
         {"_c._tcp.a": "k2"},
         True,
-        KnownServers({}, {}, False, {"10.0.0.1:8312": "k2"}),
+        InitialServers({}, {}, False, {"10.0.0.1:8312": "k2"}),
     ),
     "join replaced": ({"a:2": "k"}, {"b:2": "k"}, True, MOVED),
-    "early version": (None, {"a:2": "k"}, False, KnownServers({}, LEARNED, True)),
+    "early version": (None, {"a:2": "k"}, False, InitialServers({}, LEARNED, True)),
     "early version, a member's key": (None, {"a:2": "key of s1"}, False, SAME),
 }
 
 
 @pytest.mark.parametrize(("before", "seeds", "is_join", "expected"), SEEDS.values(), ids=SEEDS)
 def test_known_servers(
-    before: dict[str, str] | None, seeds: dict[str, str], is_join: bool, expected: KnownServers
+    before: dict[str, str] | None, seeds: dict[str, str], is_join: bool, expected: InitialServers
 ) -> None:
     configured = replace(HOST, seeds=seeds, join=frozenset(seeds if is_join else ()))
     assert decide(configured, Saved(servers=LEARNED, seeds=before), FRESH).servers == expected
@@ -131,6 +140,6 @@ def test_new_key_is_tried_at_the_raft_addresses_too() -> None:
 def test_new_key_is_tried_at_the_learned_join_ports_too() -> None:
     configured = replace(HOST, seeds={"a:2": "k2"}, join=frozenset({"a:2"}))
     saved = Saved(servers=LEARNED, seeds={"a:2": "k"}, join_ports=frozenset({7}))
-    assert decide(configured, saved, FRESH).servers == KnownServers(
+    assert decide(configured, saved, FRESH).servers == InitialServers(
         {}, {}, False, {"10.0.0.1:2": "k2", "10.0.0.1:7": "k2"}
     )
