@@ -70,7 +70,7 @@ from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import AgentSettings, HttpSettings
 from coordd_agent.settings_file import SettingsFile, load_files
 from coordd_agent.views.disk_cache import LastKnown
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.federation import Federation
 from coordd_agent.views.prepared_queries import with_own_position
 from coordd_agent.views.relay import Relay
@@ -134,7 +134,7 @@ class Agent:
             self._client, self._persistence, self._configured_servers, deps.connector, self._spawn
         )
         self._join_check = JoinCheck(self._client, self._configured_servers, deps.connector)
-        self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
+        self._permissions = OwnToken(self._client, on_answer=lambda: self._dns_pins.renew())
         self._permissions.on_validated = self._token_validated
         self._anti_entropy = AntiEntropy(
             node,
@@ -151,7 +151,7 @@ class Agent:
         self._overlay = LocalOverlay(self._registry, self._anti_entropy, self._client, self._own_state_changed)
         self._authorizers = Authorizers(self._client)
         self._unwritable = UnwritableServices(self._registry, self._authorizers)
-        self._open_cache()
+        self._open_views()
         self._heartbeats = self._make_heartbeats(AgentBeat(node.name, node.node_id, run.id))
         self._create_resolver(settings)
         self._runner = self._make_runner(node.name)
@@ -217,9 +217,9 @@ class Agent:
             on_resumed=self._anti_entropy.changed,
         )
 
-    def _open_cache(self) -> None:
+    def _open_views(self) -> None:
         self._subscriptions = Subscriptions(self._client, self._spawn, self._authorizers)
-        self._cache = Cache(
+        self._dns_pins = DnsPins(
             self._subscriptions,
             self._settings.cache,
             on_change=self._view_changed,
@@ -227,11 +227,11 @@ class Agent:
             own=self._answer_locally,
             foreign_cluster=lambda: self._client.foreign_cluster_id,
         )
-        self._cache.token = self._tokens.dns
+        self._dns_pins.token = self._tokens.dns
         self._federation = Federation(self._client)
         self._last_known = LastKnown(
             self._settings.data_dir,
-            self._cache,
+            self._dns_pins,
             self._authorizers,
             self._own_tokens,
             self._client,
@@ -247,7 +247,7 @@ class Agent:
     def _create_resolver(self, settings: AgentSettings) -> None:
         self._here = here = local_location(self._host.node.name, settings, settings.dns.zone_key)
         self._resolver = Resolver(
-            self._cache,
+            self._dns_pins,
             settings.dns,
             here=here,
             overlay=self._with_own_state,
@@ -269,7 +269,7 @@ class Agent:
             unused=UnusedDefinitions(self._config, self._settings),
             anti_entropy=self._anti_entropy,
             heartbeats=self._heartbeats,
-            cache=self._cache,
+            dns_pins=self._dns_pins,
             log=self._log,
             consul_paths=consul_paths,
             apply_settings=self._apply_settings,
@@ -288,7 +288,9 @@ class Agent:
             self._control,
             self._overlay,
             self._authorizers,
-            OwnDrains(self._client, self._cache, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)),
+            OwnDrains(
+                self._client, self._dns_pins, self._anti_entropy, lambda: self._authorizers.known(self._dns_token)
+            ),
             self._containers if self._settings.containers.socket else None,
         )
         self._audit = self._make_audit()
@@ -308,7 +310,7 @@ class Agent:
             registry=self._registry,
             unused=self._control.unused,
             anti_entropy=self._anti_entropy,
-            cache=self._cache,
+            dns_pins=self._dns_pins,
             resolver=self._resolver,
             requests=self._requests,
             replicas=self._replicas,
@@ -381,7 +383,7 @@ class Agent:
         is_same_cluster = self._identity.servers.is_same_cluster
         if is_same_cluster:
             self._last_known.restore()
-            self._cache.withhold_restored()
+            self._dns_pins.withhold_restored()
         self._guard.restore(has_saved_servers=is_same_cluster, cached_acl=self._authorizers.enabled)
         self._guard.accept(self._settings.accept_cluster)
         if self._guard.is_active and self._authorizers.enabled is False:  # the disk cache is written less often
@@ -593,7 +595,7 @@ class Agent:
 
     def _token_validated(self) -> None:
         self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
-        self._cache.renew_hidden()
+        self._dns_pins.renew_hidden()
         awaits_token = self._configured.enrols and self._permissions.state == "anonymous"
         self._unwritable.set_rules(None if awaits_token else self._permissions.rules)
         self._start_if_running(self._publish_servers())  # the token may be new
@@ -603,8 +605,8 @@ class Agent:
             self._guard.set_acl_enabled(True)
         self._last_known.changed()
         await self._publish_servers()
-        if self._cache.denied and self._authorizers.known(self._dns_token) is not None:
-            self._cache.renew()  # its backoff may have grown long
+        if self._dns_pins.denied and self._authorizers.known(self._dns_token) is not None:
+            self._dns_pins.renew()  # its backoff may have grown long
 
     async def _publish_servers(self) -> None:
         """Publish the servers that the DNS token may see as instances of `consul` in DNS."""
@@ -617,8 +619,8 @@ class Agent:
     def _show_servers(self, authorizer: Authorizer) -> None:
         servers = self._servers.members
         visible = tuple(server for server in servers if may_see_server(authorizer, server_name(server.id)))
-        if visible != self._cache.server_list:
-            self._cache.server_list = visible
+        if visible != self._dns_pins.server_list:
+            self._dns_pins.server_list = visible
             self._resolver.clear_packet_cache()
 
     def _answer_locally(self, query: AnyQuery) -> QueryResult | None:
@@ -642,7 +644,7 @@ class Agent:
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(_SWEEP_S)
-            self._cache.sweep(self._resolver.used_queries(), self._heartbeats.last_reply.is_short_of_watches)
+            self._dns_pins.sweep(self._resolver.used_queries(), self._heartbeats.last_reply.is_short_of_watches)
             await self._publish_servers()  # the DNS token may have been replaced, or not been resolved before
 
     def _registry_changed(self, checks: frozenset[str]) -> None:

@@ -27,7 +27,7 @@ from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import DnsSettings
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.remote import AnyQuery, RemoteQuery
 from coordd_agent.views.replicas import Replicas
 from coordd_agent.views.table import Subscriptions
@@ -49,7 +49,7 @@ class Metrics:
     registry: Registry
     unused: UnusedDefinitions
     anti_entropy: AntiEntropy
-    cache: Cache
+    dns_pins: DnsPins
     resolver: Resolver
     requests: Requests
     subscriptions: Subscriptions
@@ -96,7 +96,7 @@ class Metrics:
 
     @property
     def _failed_view(self) -> str:
-        failures = self.cache.failures().items()
+        failures = self.dns_pins.failures().items()
         return next((f"DNS can't read {_name(query)}: {error}" for query, error in failures), "")
 
     @property
@@ -104,13 +104,13 @@ class Metrics:
         """Return the problem that is most likely the cause of any others, or ""."""
         admission = self.guard.problem or self._enrolment_problem
         catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
-        servers = self.cache.problem or self._failed_view or self._detour or self.join_check.problem
+        servers = self.dns_pins.problem or self._failed_view or self._detour or self.join_check.problem
         files = self._rejected_files or self.consul_paths.problem
         return admission or catalog or servers or files or self.listener_problem
 
     def info(self) -> Info:
         now = time.monotonic()
-        ages = self.cache.ages()
+        ages = self.dns_pins.ages()
         metrics: dict[str, str | int | float | bool] = {
             "kind": "agent",
             "version": VERSION,
@@ -123,10 +123,10 @@ class Metrics:
             "requests_forwarded": self.client.forwarded_requests,
             "token": self._token_state(),
             **self._registry_metrics(now),
-            "cache_entries": len(self.cache),
-            "cache_bytes": self.cache.bytes,
+            "cache_entries": len(self.dns_pins),
+            "cache_bytes": self.dns_pins.bytes,
             "cache_oldest_ms": int(max(ages.values(), default=0.0) * 1000),
-            "cache_expired": self.cache.has_expired,
+            "cache_expired": self.dns_pins.has_expired,
             "views_oldest_ms": int(max(self.subscriptions.oldest_s, *ages.values(), 0.0) * 1000),
             "view_restarts": self.client.watchdog_restarts + self.replicas.feeds.watchdog_restarts,
             **self._dns_metrics(),
@@ -181,7 +181,7 @@ class Metrics:
 
     def _token_state(self) -> str:
         # A valid token may lack a permission. Then `problem` says which one.
-        refused = self.anti_entropy.denied or self.cache.denied
+        refused = self.anti_entropy.denied or self.dns_pins.denied
         return "denied" if refused and not self.permissions.trusted() else self.permissions.state
 
 

@@ -1,6 +1,6 @@
 """Turns a DNS query packet into its response.
 
-`Resolver.reply` builds the answer from the views in the agent's cache. If it first needs a view, an
+`Resolver.reply` builds the answer from the views that are pinned for DNS. If it first needs a view, an
 external host's address or a recursor's response, it returns a `PendingQuery`, which the caller
 passes to `complete`. That method waits up to `max_wait_ms` for all views, and `recursor_timeout_ms`
 for each recursor. A caller that limits these two waits separately calls `wait_for_views` first.
@@ -32,7 +32,7 @@ from coordd_agent.dns.rotation import rotation_of
 from coordd_agent.dns.trace import trace
 from coordd_agent.dns.views import ConversionCache, HostLookup, Overlay, Views, listing_query
 from coordd_agent.settings import DnsSettings
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.remote import AnyQuery
 
 log = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class PendingQuery(NamedTuple):
 class Resolver:
     def __init__(
         self,
-        source: Cache,
+        source: DnsPins,
         settings: DnsSettings,
         rng: random.Random | None = None,
         here: Location = UNKNOWN,
@@ -138,7 +138,7 @@ class Resolver:
     def used_queries(self) -> set[AnyQuery]:
         """Return the catalog queries whose cached responses were sent since the last call.
 
-        Packet cache hits bypass the agent's cache, which would otherwise consider these views unused.
+        Packet cache hits bypass `DnsPins`, which would otherwise consider these views unused.
         """
         return set().union(*(packed.take_used() for packed in self.packed.values()))
 

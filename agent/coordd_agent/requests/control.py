@@ -22,7 +22,7 @@ from coordd_agent.services.registrar import MAX_LINES, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings_file import SettingsFile
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class Control:
     unused: UnusedDefinitions
     anti_entropy: AntiEntropy
     heartbeats: Heartbeats
-    cache: Cache
+    dns_pins: DnsPins
     log: RecentLog
     consul_paths: ConsulPaths
     close: Callable[[], None] = lambda: None
@@ -107,9 +107,9 @@ class Control:
     def _use_tokens(self) -> bool:
         """Pass the current tokens to all components, and return whether the agent's own token
         changed."""
-        if self.tokens.dns != self.cache.token:
-            self.cache.token = self.tokens.dns
-            self.cache.renew()
+        if self.tokens.dns != self.dns_pins.token:
+            self.dns_pins.token = self.tokens.dns
+            self.dns_pins.renew()
         if self.tokens.agent == self.client.token:
             return False
         self.client.token = self.tokens.agent

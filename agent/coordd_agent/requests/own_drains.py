@@ -20,7 +20,7 @@ from coordd.messages import drain
 from coordd.messages.query import Catalog, CheckInfo, Checks, ListChecks, NodeCatalog
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.cluster_client import ClusterClient
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 
 _POLL_S, _MAX_POLLS = 0.005, 40
 """These bound the wait for the view's first result."""
@@ -31,12 +31,12 @@ class OwnDrains:
     def __init__(
         self,
         client: ClusterClient,
-        cache: Cache,
+        dns_pins: DnsPins,
         anti_entropy: AntiEntropy,
         dns_authorizer: Callable[[], Authorizer | None],
     ) -> None:
         self._client = client
-        self._cache = cache
+        self._dns_pins = dns_pins
         self._anti_entropy = anti_entropy
         self._dns_authorizer = dns_authorizer
 
@@ -48,7 +48,7 @@ class OwnDrains:
         # The agent would report a denied view as a problem, even if nobody uses its DNS.
         if authorizer is not None and authorizer.sees(node):
             await self._load(query)
-        view = self._cache.view_of(query)
+        view = self._dns_pins.view_of(query)
         if view is None or view.is_denied or not isinstance(view.value, Catalog) or not view.value.entries:
             return set(self._anti_entropy.drains)
         return set(drain.reasons(info.check for info in view.value.entries[0].checks))
@@ -62,10 +62,10 @@ class OwnDrains:
         return []
 
     async def _load(self, query: NodeCatalog) -> None:
-        self._cache.prefetch([query])
-        self._cache.peek(query)  # counts as a use, and fetches a result that has no subscription
+        self._dns_pins.prefetch([query])
+        self._dns_pins.peek(query)  # counts as a use, and fetches a result that has no subscription
         for _ in range(_MAX_POLLS):
-            is_due = self._cache.is_loading(query) and self._cache.is_imminent(query)
+            is_due = self._dns_pins.is_loading(query) and self._dns_pins.is_imminent(query)
             if not is_due or self._anti_entropy.is_stalled:
                 break
-            await asyncio.sleep(_POLL_S)  # cancelling `Cache.wait_for` would end the wait of DNS queries too
+            await asyncio.sleep(_POLL_S)  # cancelling `DnsPins.wait_for` would end the wait of DNS queries too

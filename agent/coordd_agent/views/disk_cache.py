@@ -33,7 +33,7 @@ from coordd.messages.query import ServiceHealth, TokenRules
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.services.store import read_small, write_durably
 from coordd_agent.views.disk_format import Ages, Content, Moment, Stamp, decode_views, encode, for_dns
-from coordd_agent.views.dns_pins import Cache, CachedView
+from coordd_agent.views.dns_pins import CachedView, DnsPins
 from coordd_agent.views.federation import Federation
 from coordd_agent.views.remote import AnyQuery, RemoteQuery
 from coordd_agent.views.table import is_empty
@@ -144,7 +144,7 @@ class LastKnown:
     def __init__(
         self,
         directory: Path,
-        cache: Cache,
+        dns_pins: DnsPins,
         authorizers: Authorizers,
         tokens: Callable[[], tuple[str, set[str]]],
         client: Member,
@@ -153,14 +153,14 @@ class LastKnown:
     ) -> None:
         """`tokens` returns the token of DNS, and all of the agent's own tokens."""
         self._files = _Files(directory)
-        self._cache = cache
+        self._dns_pins = dns_pins
         self._authorizers = authorizers
         self._tokens = tokens
         self._client = client
         self._claimant = claimant
         self._federation = federation
         self._boot = "".join(map(mark_of, proofs_of_host((BOOT_ID,))))
-        self._stamp_s = min(max(cache.max_age_s / 10, MIN_STAMP_S), MAX_STAMP_S)
+        self._stamp_s = min(max(dns_pins.max_age_s / 10, MIN_STAMP_S), MAX_STAMP_S)
         self._facts = _Facts(enabled=None, cluster_id="", is_claimed=False, dns_token="", rules={})
         self._grants: dict[AnyQuery, object] = {}
         """The saved views that may depend on a prepared query's token; see `_grant`."""
@@ -172,7 +172,7 @@ class LastKnown:
 
     def changed(self, query: AnyQuery | None = None) -> None:
         """Schedule a write, after a change of this view or of anything else."""
-        view = self._cache.view_of(query) if query is not None and query in self._grants else None
+        view = self._dns_pins.view_of(query) if query is not None and query in self._grants else None
         if view is not None and _grant(view) != self._grants[view.query]:
             del self._grants[view.query]
             self._revoke()
@@ -202,8 +202,8 @@ class LastKnown:
             saved.enabled, {entry: (saved.rules | saved.large_rules).get(_name(entry)) for entry in own}
         )
         if saved.enabled is False or saved.token == _name(of_dns):
-            self._cache.restore(list(decode_views(saved, _read(self._files.stamp_path, Stamp), self._now())))
-            self._grants = _grants(self._cache.views())
+            self._dns_pins.restore(list(decode_views(saved, _read(self._files.stamp_path, Stamp), self._now())))
+            self._grants = _grants(self._dns_pins.views())
         self.changed()  # from now on, the ages count by the clock of this boot
 
     async def run(self) -> None:
@@ -215,13 +215,13 @@ class LastKnown:
                 if self._save_at <= max(stamp_at, time.monotonic()):
                     await self._save()
                 else:
-                    await asyncio.to_thread(self._files.stamp, self._cache.times(), self._now())
+                    await asyncio.to_thread(self._files.stamp, self._dns_pins.times(), self._now())
                 count = len(self._files.times)
                 stamp_at = time.monotonic() + max(self._stamp_s, count / _STAMPED_PER_S) if count else math.inf
         finally:
             if self._save_at < math.inf or self._files.times:  # not in a thread: nothing would await it
                 self.check_facts()
-                self._files.save(self._facts.head(), self._cache.views(), self._now(), is_revoked=self._is_revoked)
+                self._files.save(self._facts.head(), self._dns_pins.views(), self._now(), is_revoked=self._is_revoked)
 
     async def _wait_for_deadline(self, stamp_at: float) -> None:
         with suppress(TimeoutError):
@@ -235,7 +235,7 @@ class LastKnown:
 
     async def _save(self) -> None:
         self.check_facts()
-        views, is_revoked, is_saved = self._cache.views(), self._is_revoked, False
+        views, is_revoked, is_saved = self._dns_pins.views(), self._is_revoked, False
         old_grants, self._grants = self._grants, _grants(views)
         self._save_at, self._saved_at, self._is_revoked = math.inf, time.monotonic(), False
         try:

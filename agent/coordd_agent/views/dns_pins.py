@@ -1,7 +1,7 @@
 """Decides which views the agent keeps for DNS, and which result of each DNS may use.
 
-    await cache.wait_for([query])    # pin the view in `subscriptions.py`, and wait for its first result
-    cache.peek(query)                # the last result, or None
+    await pins.wait_for([query])    # pin the view in `table.py`, and wait for its first result
+    pins.peek(query)                # the last result, or None
 
 DNS keeps a view's last result in an outage, and if the subscription is denied or replaced. That
 result keeps its own `Freshness`, and ages from then on. A result that a valid token may no longer read
@@ -155,7 +155,7 @@ class _Pin:
         self.settled.set()
 
 
-class Cache:
+class DnsPins:
     def __init__(
         self,
         subscriptions: Subscriptions,

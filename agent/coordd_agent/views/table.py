@@ -3,7 +3,7 @@ follow it. Results are never shared between tokens.
 
 | Reader | Uses | The view is kept |
 |---|---|---|
-| DNS | `pin`, and `read` if a server refuses that | as `cache.py` decides |
+| DNS | `pin`, and `read` if a server refuses that | as `dns_pins.py` decides |
 | `?cached` | `latest` | for ten minutes, and throughout an outage |
 | blocking queries | `wait_past` | for a few seconds |
 | programs on the local socket | `subscribe` | for a few seconds |

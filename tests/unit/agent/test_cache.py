@@ -13,7 +13,7 @@ from coordd.quotas import OverShareError
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.settings import CacheSettings
 from coordd_agent.views import dns_pins, table
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.cluster import accessor_of
 from tests.support.waiting import eventually
@@ -25,13 +25,13 @@ WEB, DB = ServiceHealth("web"), ServiceHealth("db")
 
 async def caching(
     cluster: UnitCluster, *known: ServiceHealth, trusted: bool = True, **settings: int
-) -> tuple[Cache, list[Query]]:
+) -> tuple[DnsPins, list[Query]]:
     """Register these services. Return a cache with their views, and the queries that it reports as changed."""
     changed = list[Query]()
     for query in known:
         cluster.register(query.service)
     subscriptions = Subscriptions(cluster.agent_client, cluster.spawn)
-    cache = Cache(subscriptions, CacheSettings(**settings), on_change=changed.append, trusted=lambda: trusted)
+    cache = DnsPins(subscriptions, CacheSettings(**settings), on_change=changed.append, trusted=lambda: trusted)
     await cache.wait_for(known)
     return cache, changed
 
@@ -225,7 +225,7 @@ async def test_programs_share_the_views_of_dns_during_an_outage(cluster: UnitClu
     instances = cluster.register("web")
     async with running() as group:
         subscriptions = Subscriptions(cluster.agent_client, group.create_task)
-        cache = Cache(subscriptions, CacheSettings())
+        cache = DnsPins(subscriptions, CacheSettings())
         await cache.wait_for([WEB])
         await cluster.disconnect()
         view, hit, _ = await subscriptions.latest(WEB, cluster.token)

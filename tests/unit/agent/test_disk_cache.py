@@ -15,7 +15,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.settings import CacheSettings
 from coordd_agent.views import disk_cache
 from coordd_agent.views.disk_cache import FILE, LastKnown
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.table import Subscriptions
 from tests.support.policies import native_policy, prefix
 from tests.support.waiting import eventually
@@ -31,7 +31,7 @@ class DiskCacheComponents:
     ) -> None:
         self.client = cluster.client(token)
         self.was_claimed = self.was_claimed_before = False
-        self.cache = Cache(Subscriptions(self.client, group.create_task), CacheSettings())
+        self.cache = DnsPins(Subscriptions(self.client, group.create_task), CacheSettings())
         self.authorizers = Authorizers(self.client)
         self.known = LastKnown(
             directory, self.cache, self.authorizers, lambda: (token, {token, "own"}), self.client, self

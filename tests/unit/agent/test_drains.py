@@ -128,7 +128,7 @@ async def test_health_of_an_instance_follows_its_drain(cluster: SimulatedCluster
     for name in "ab":
         await register(host, name)
     await set_drain(cluster, service_id, "repair")
-    assert NodeCatalog("h1") not in host.agent._cache, "nobody has asked yet"
+    assert NodeCatalog("h1") not in host.agent._dns_pins, "nobody has asked yet"
     assert await health(host) == 503
     other = await host.http("GET", "/v1/agent/health/service/id/b?format=text", token=OWNER)
     assert other.text == ("passing" if service_id else "maintenance")

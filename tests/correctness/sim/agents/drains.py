@@ -120,7 +120,7 @@ def _is_drained(checks: Iterable[CheckInfo]) -> bool:
 
 def _cached(host: SimulatedHost) -> dict[str, bool]:
     """Return whether each instance in the host's cached view is drained, by its node."""
-    view = host.agent._cache.view_of(ServiceHealth(_POOL))
+    view = host.agent._dns_pins.view_of(ServiceHealth(_POOL))
     entries = view.value.entries if view is not None and isinstance(view.value, Health) else ()
     return {entry.node.node: _is_drained(entry.checks) for entry in entries}
 

@@ -13,7 +13,7 @@ from coordd.messages.query import ListNodes, ListServices, ServiceHealth
 from coordd.server.requests import client_handler
 from coordd.server.rpc.replies import Waiter
 from coordd_agent.settings import CacheSettings
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from coordd_agent.views.remote import RemoteQuery
 from coordd_agent.views.table import Subscriptions
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -145,7 +145,7 @@ async def test_result_is_dropped_by_a_permanent_error_but_not_by_an_outage_or_a_
 ) -> None:
     Gateway(cluster).remotes["dc2"] = dc2 = await start_cluster()
     query, health = RemoteQuery("dc2", ServiceHealth("web")), dc2.register("web")
-    cache = Cache(Subscriptions(cluster.agent_client, cluster.spawn), CacheSettings())
+    cache = DnsPins(Subscriptions(cluster.agent_client, cluster.spawn), CacheSettings())
     await cache.wait_for([query])
     cluster.proxy.error = error
     if error is None:
@@ -156,7 +156,7 @@ async def test_result_is_dropped_by_a_permanent_error_but_not_by_an_outage_or_a_
 
 async def test_frozen_list_of_services_does_not_hide_a_new_one(cluster: UnitCluster) -> None:
     host = await cluster.start_agent()
-    host.loop.call_soon(host.agent._cache.prefetch, [ListServices()])  # as in a flood of unknown names
+    host.loop.call_soon(host.agent._dns_pins.prefetch, [ListServices()])  # as in a flood of unknown names
     await asyncio.sleep(1.0)
     enlarge(cluster, "n1", "10.0.0.1", "services")
     await asyncio.sleep(1.0)

@@ -90,7 +90,7 @@ async def test_unselected_instances_are_not_served_from_the_disk_cache(
     assert await over_dns(host) == ["10.1.0.1"]
     delay_views(monkeypatch, FindPreparedQuery, 3600)
     cluster.state.done(DeletePreparedQuery("id"))
-    await eventually(lambda: host.agent._cache.peek(ServiceHealth("db", prepared="main")).is_unselected)
+    await eventually(lambda: host.agent._dns_pins.peek(ServiceHealth("db", prepared="main")).is_unselected)
     await cluster.disconnect()
     await host.stop()
     await host.start()
@@ -104,7 +104,7 @@ async def test_list_of_names_does_not_deny_a_name_whose_view_has_expired(cluster
     assert await host.resolve("db.service.coord") == ["10.1.0.1"]
     for number in range(8):
         await host.dns(f"x{number}.service.coord")
-    await eventually(lambda: ListServices() in host.agent._cache)
+    await eventually(lambda: ListServices() in host.agent._dns_pins)
     await cluster.enable_acls()
     await asyncio.sleep(10)
     assert (await host.dns("db.service.coord")).header.rcode == 2

@@ -19,7 +19,7 @@ from coordd.messages.command import CheckDefinition, LaterFields, Register, Serv
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd_agent.settings import CacheSettings, DnsSettings
 from coordd_agent.views.disk_cache import FILE
-from coordd_agent.views.dns_pins import Cache
+from coordd_agent.views.dns_pins import DnsPins
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.seeds import seeds
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
@@ -324,7 +324,7 @@ async def test_readable_query_without_a_local_match_gets_servfail(
 ) -> None:
     host = await cluster.start_agent()
     await register(cluster, host, Tags=["replica"])
-    monkeypatch.setattr(Cache, "_prefetch_instances", lambda *_: None)  # as if the outage had prevented it
+    monkeypatch.setattr(DnsPins, "_prefetch_instances", lambda *_: None)  # as if the outage had prevented it
     for query in QUERIES[1:3]:
         put_query(cluster, replace(query, service="other"))
         assert await addresses(host, f"{query.name}.query") == "NXDOMAIN"
