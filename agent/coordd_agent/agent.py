@@ -116,15 +116,7 @@ class Agent:
         self._registry = self._create_registry(settings)
         members = self._persistence.members()
         saved, identity = self._load_identity(members)
-        self._identity = identity
-        self._servers = KnownServers(
-            self._configured_servers,
-            identity.servers,
-            members,
-            self._persistence,
-            lambda: self._client,
-            self._start_if_running,
-        )
+        self._identity, self._servers = identity, self._make_known_servers(identity, members)
         servers = (*self._configured_servers, *identity.servers.learned, *identity.servers.join_ports)
         self._host = Host(replace(settings, node=identity.name), identity.saved.node_id, servers, deps.host_proofs())
         node = self._host.node
@@ -188,6 +180,16 @@ class Agent:
         elif saved.servers and not (identity.servers.learned or identity.servers.fallback):
             log.warning("all configured servers were replaced; discarding previously discovered servers")
         return saved, identity
+
+    def _make_known_servers(self, identity: Identity, members: tuple[ServerInfo, ...]) -> KnownServers:
+        return KnownServers(
+            self._configured_servers,
+            identity.servers,
+            members,
+            self._persistence,
+            lambda: self._client,
+            self._start_if_running,
+        )
 
     def _make_client(self) -> AsyncClient:
         initial = self._identity.servers
