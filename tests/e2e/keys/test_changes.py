@@ -62,7 +62,7 @@ def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -
         lambda: Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=TIMEOUT_S),
     ]
     histories: list[list[Changes]] = [[] for _ in connectors]
-    faults = itertools.cycle(["kill", "cut", "pause"])
+    faults = itertools.cycle(["kill", "partition", "pause"])
     with cluster.client(timeout=TIMEOUT_S) as client:
         since = client.kv_put("app/first", b"").index
         followers = [

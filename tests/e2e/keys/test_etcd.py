@@ -66,7 +66,7 @@ def test_watch_sends_every_change_once_under_faults() -> None:
     """The leader is killed or partitioned, or the agent is partitioned or killed. Only killing the agent may break the
     watch."""
     seen, breaks = list[tuple[int, str]](), set[int]()
-    faults = itertools.cycle(["kill", "cut", "cut from agents"])
+    faults = itertools.cycle(["kill", "partition", "cut from agents"])
     with Cluster(3) as cluster, cluster.client(timeout=TIMEOUT_S) as client, contextlib.ExitStack() as stack:
         stack.callback(lambda: print(*(server.log for server in cluster.servers)))  # the cluster deletes its logs
         api = stack.enter_context(contextlib.closing(EtcdAgent(cluster)))

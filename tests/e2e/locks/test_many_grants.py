@@ -101,7 +101,7 @@ class Nemesis:
         if "server" in self._heals:
             return
         server = self._cluster.leader() if self._rng.random() < 0.5 else self._rng.choice(self._cluster.servers)
-        fault = self._rng.choice(["kill", "pause", "pause", "cut", "cut"])
+        fault = self._rng.choice(["kill", "pause", "pause", "partition", "partition"])
         getattr(server, fault)()
         self._schedule_heal("server", f"servers: {fault}", server.heal, TTL)
 

@@ -146,7 +146,7 @@ def test_ports_of_a_starting_agent_stay_reserved(monkeypatch: pytest.MonkeyPatch
 
 def test_leader_is_killed_paused_and_partitioned() -> None:
     with Cluster(servers=3) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
-        for fault in ("kill", "pause", "cut"):
+        for fault in ("kill", "pause", "partition"):
             leader = cluster.leader()
             getattr(leader, fault)()
             assert client.kv_put("after", fault).ok

@@ -2,7 +2,8 @@
 
 Only the keys that the token may read are searched, so hidden versions affect neither the
 pages, the cursors nor the counts. A page of a prefix sorts the positions of all its versions. A page
-of a change is in descending key order, and reads only its own rows.
+of a change is in descending key order, and reads only its own rows, unless range rules require a check
+of each key.
 """
 
 from functools import cache, partial
