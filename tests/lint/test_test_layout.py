@@ -1,5 +1,7 @@
 """Tests share code through support modules, and wait only with the shared helpers."""
 
+import ast
+import pkgutil
 import re
 
 from tests.lint.definitions import ROOT, modules
@@ -26,3 +28,15 @@ def test_no_file_imports_from_a_test_file() -> None:
 
 def test_only_one_module_has_polling_helpers() -> None:
     assert files_matching(POLLING_HELPER) == ["tests/support/waiting.py"]
+
+
+def test_programs_in_strings_import_existing_names() -> None:
+    """The linter does not see these programs, and a test that runs a broken one may only time out."""
+    trees = (ast.parse(file.read_text(encoding="utf-8")) for file in modules())
+    constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
+    strings = "\n".join(value for value in constants if isinstance(value, str))
+    imports = set(re.findall(r"from (coordd[\w.]*) import (\w+(?:, \w+)*)", strings))
+    assert imports
+    for module, names in imports:
+        for name in names.split(", "):
+            pkgutil.resolve_name(f"{module}.{name}")

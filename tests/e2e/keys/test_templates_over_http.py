@@ -248,7 +248,8 @@ def test_sighup_does_not_delete_hidden_data(site: Site, tmp_path: Path, kind: st
 
 DEFAULTS = """
 import errno, os, pathlib
-from coordd_cli import connect, main, settings
+from coordd_cli import main
+from coordd_cli.core import connect, settings
 system, probe = pathlib.Path(os.environ["SYSTEM_SOCKET"]), connect._socket_fault
 connect.default_agent_socket = lambda environ: settings.default_agent_socket(environ, system)
 connect.DEFAULT_HTTP = os.environ["DEFAULT_HTTP"]

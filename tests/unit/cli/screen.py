@@ -53,7 +53,7 @@ def on_screen(
     screen, device = pty.openpty()
     termios.tcsetwinsize(device, (24, columns))
     first = PATIENT + _ATTACH + ("" if signal_wakes else _NO_WAKEUP)
-    first += f"from coordd_cli import grace_period\ngrace_period.SECONDS = {3600 if cancel else 0}"
+    first += f"from coordd_cli.core import grace_period\ngrace_period.SECONDS = {3600 if cancel else 0}"
     process = fork_server.start("coordctl", arguments, environment, device, stdout or device, device, first)
     os.close(device)
     written = b""

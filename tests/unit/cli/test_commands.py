@@ -300,7 +300,8 @@ def test_missing_agent_names_the_variable_that_overrides_http(environment: Envir
 
 DEFAULT_AGENT = """
 import pathlib, sys
-from coordd_cli import connect, main
+from coordd_cli import main
+from coordd_cli.core import connect
 connect.default_agent_socket = lambda environ: pathlib.Path(sys.argv.pop())
 main.main()
 """
