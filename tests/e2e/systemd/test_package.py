@@ -26,7 +26,12 @@ pytestmark = [
 UNITS = {"alpha": "coordd", "beta": "coordd", "gamma": "coordd", "h1": "coordd-agent"}
 BUILDS = "/usr/lib/coordd/builds"
 CHECKSUMS = "find {} -type f -exec sha256sum {{}} + | sort"
-SINGLE_SERVER = 'cluster_name = "prod"\nexpect = 1\nauto_bootstrap = true\njoin = ["alpha=10.0.0.1"]\nsecret_file = "cluster.secret"'
+SINGLE_SERVER = """cluster_name = "prod"
+expect = 1
+auto_bootstrap = true
+join = ["alpha=10.0.0.1"]
+secret_file = "cluster.secret"
+"""
 Hosts = dict[str, Container]
 
 
