@@ -34,13 +34,12 @@ def client_urls(api: EtcdAgent) -> set[str]:
 
 
 def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> None:
-    """A bootstrap with an older server begins at a feature level without the watch history. Here that lasts until the
-    restart."""
+    """A leader below the oldest served feature level accepts no put. Here that lasts until the restart."""
     with ServerCluster(tmp_path, 1) as cluster, ExitStack() as stack:
         cluster.bootstrap(
             preload=[
                 "from coordd.server.members.feature_levels import Levels",
-                "Levels.due = lambda _: None",
+                "Levels.raise_to_oldest_served = lambda *_: None",
                 "from coordd.server.bootstrap import participant",
                 "participant.initial_entries = lambda *_: ()",
             ],
@@ -49,7 +48,7 @@ def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> Non
         api = EtcdAgent(cluster, registers=False)
         stack.callback(api.close)
         probes = [f"http://{api.address}/health", f"http://{api.address}/readyz", f"{api.agent.http}/v1/coordd/ready"]
-        wait_for(lambda: api.agent.metrics().get("servers_contact_ms", -1) >= 0, "the agent's first heartbeat")
+        wait_for(lambda: api.agent.metrics().get("servers_connected"), "the agent's connection")
         assert [status_of(url) for url in probes] == [503, 503, 503]
         assert status_of(f"http://{api.address}/livez") == 200
         cluster.servers[0].kill()

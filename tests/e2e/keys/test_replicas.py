@@ -4,7 +4,7 @@ import asyncio
 import urllib.request
 from collections.abc import Sequence
 
-from coordd.client import AsyncClient
+from coordd.client.cluster_connection import ClusterConnection
 from coordd.messages.client import TransferRequest
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import KeyChange
@@ -47,7 +47,7 @@ class _LastWrite:
 
 async def test_changes_precede_replies_under_each_leader(cluster: ServerCluster) -> None:
     """A follower's changes would arrive later than the leader's replies."""
-    async with AsyncClient([server.address for server in cluster.servers], timeout=TIMEOUT_S) as client:
+    async with ClusterConnection([server.address for server in cluster.servers], timeout=TIMEOUT_S) as client:
         last, pushed = _LastWrite(), list[int]()
         feeds = Feeds(client)
         query = KeyRange("key", None)

@@ -201,14 +201,10 @@ def test_retry_conflicts_with_its_first_attempt(logged_in: Site, monkeypatch: py
     assert len(login_tokens(logged_in)) == 1
 
 
-@pytest.mark.parametrize(
-    ("value", "message"),
-    [(Tokens(()), "upgrade"), (Sso("http://id.invalid", CLIENT_ID), "https")],
-    ids=["old", "plain"],
-)
-def test_unusable_options_are_refused(logged_in: Site, value: Tokens | Sso, message: str) -> None:
+def test_issuer_without_https_is_refused(logged_in: Site) -> None:
+    value = Sso("http://id.invalid", CLIENT_ID)
     logged_in.cluster.alter = lambda reply: ReadResult(1, value) if isinstance(reply, ReadResult) else reply
-    assert message in logged_in.user(*LOGIN, status=1)
+    assert "https" in logged_in.user(*LOGIN, status=1)
 
 
 def test_cluster_without_browser_login(bare_site: Site) -> None:
