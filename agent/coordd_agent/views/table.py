@@ -44,7 +44,18 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol.deltas import difference, entries_of
 from coordd.client.protocol.progress import STALE_S
 from coordd.client.protocol.subscriptions import without_expiry
-from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, RequestError, TransportError
+from coordd.errors import (
+    CoorddError,
+    DeniedError,
+    FutureRevisionError,
+    HistoryOffError,
+    InvalidError,
+    NoLeaderError,
+    NoPathError,
+    NotFoundError,
+    RequestError,
+    TransportError,
+)
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import (
@@ -424,17 +435,16 @@ class Subscriptions:
         """Wait until something that the query asks for has changed after `index`, and return the
         view that says so. Its value may be missing.
 
-        A result from a state before `known`, or with `reset`, is returned at once. So is a permanent
-        error with which a server has ended the subscription. Raises: the other errors of `subscribe`.
+        A result from a state before `known`, or with `reset`, is returned at once. So is an error
+        that may only show that a server lags. Raises: the other errors of `subscribe`.
         """
         whole = _Key(query, token)
         if whole.is_streamed and not self._is_remote:
             await self._authenticate(whole)
             has_capacity = self._streamed_bytes < MAX_STREAMED_BYTES and len(self._loading) < MAX_LOADING
             if has_capacity or whole in self._shared:
-                outcome = await self._wait_past(whole, index, known)
-                if not isinstance(outcome, InvalidError):  # a single entry may exceed the size of a response
-                    return outcome
+                with contextlib.suppress(InvalidError):  # a single entry may exceed the size of a response
+                    return await self._wait_past(whole, index, known)
         if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):
             # The result may be very large, and only its index counts here.
             query = msgspec.structs.replace(query, only_index=True)
@@ -453,9 +463,7 @@ class Subscriptions:
         with self._following(key) as shared:
             try:
                 return await shared.past(index, known)
-            except RequestError as error:
-                if error.retryable:
-                    raise
+            except (DeniedError, FutureRevisionError, HistoryOffError, NotFoundError) as error:
                 return error.with_traceback(None)  # these frames refer to `shared`
 
     async def latest(self, query: AnyQuery, token: str, index: Index = 0, wait_s: float = 0.0) -> Latest:

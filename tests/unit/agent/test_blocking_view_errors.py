@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordd.backoff import MAX_RETRY_S
-from coordd.errors import BusyError, HistoryOffError, RequestError
+from coordd.errors import BusyError, ConflictError, HistoryOffError, NoPathError, RequestError
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents, SetHistory
@@ -72,8 +72,13 @@ async def test_error_that_the_read_confirms_is_returned_at_once(cluster: UnitClu
         await asyncio.wait_for(query, 0.1)
 
 
-async def test_backpressure_reaches_the_client(cluster: UnitCluster) -> None:
-    attempts = fail_subscriptions(cluster, BusyError("too many blocking queries"))
-    with pytest.raises(BusyError):
+@pytest.mark.parametrize(
+    "error",
+    [BusyError("too many blocking queries"), ConflictError("the prefix spans clusters"), NoPathError("no path")],
+    ids=lambda error: error.code,
+)
+async def test_refusal_of_the_wait_itself_reaches_the_client(cluster: UnitCluster, error: RequestError) -> None:
+    attempts = fail_subscriptions(cluster, error)
+    with pytest.raises(type(error)):
         await (await start_query(cluster))
     assert len(attempts) == 1
