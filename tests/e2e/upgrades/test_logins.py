@@ -142,7 +142,7 @@ def draw_case(rng: random.Random) -> Case:
 def test_login_gains_nothing_by_an_upgrade(tmp_path: Path, default: str) -> None:
     rng, accepted = seeded_rng(), 0
     with ExitStack() as stack:
-        sites = [Site(stack, tmp_path / (release or "new"), release) for release in (LAST_RELEASE, "")]
+        sites = [Site(stack, tmp_path / "old", LAST_RELEASE), Site(stack, tmp_path / "new", "")]
         for site in sites:
             site.set_default(default)
         for case in (draw_case(rng) for _ in range(METHODS)):
