@@ -221,7 +221,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
     r"^coordctl: leadership was lost (before the change was known to be committed|to another server)": try_again,
     r"^coordctl: server \w+ has not completed a handshake": try_again,
-    r"^coordctl: server \w+ is not responding, so nothing was changed: start it": try_again,
+    r"^coordctl: server \w+ is not responding(, so nothing was changed:|;) start it": try_again,
     r"^coordctl: not finished in time: \w+ becomes a voter as soon as it has caught up": try_again,
     r"^coordctl: the connection was lost before the response arrived": try_again,
     r"^coordctl: server \w+ is a standby or a learner, and only a voter can lead": nothing,
