@@ -350,7 +350,12 @@ def test_backup_is_restored_and_a_new_host_enrols(site: Site) -> None:
     alpha.shell("systemctl start coordd-backup; mkdir ~/copies; cp /var/lib/coordd-backups/*.snap ~/copies")
     site.on(SERVERS, "systemctl disable --now coordd; rm -r /var/lib/coordd")
     printed = add_servers(site, CLUSTER.replace("--from-consul", "--restore ~/copies"))
-    wait_for(lambda: get(site.hosts["h1"], "kv/app/limit?raw").strip() == "10", "the restored key", timeout_s=SYNC_S)
+    client = site.hosts["h1"]
+    try:
+        wait_for(lambda: get(client, "kv/app/limit?raw").strip() == "10", "the restored key", timeout_s=SYNC_S)
+    except AssertionError as error:
+        error.add_note(client.journal())
+        raise
     assert "has joined" in run(new, AGENT, ticket_in(printed, "agent"))
     assert decode(ticket_in(alpha.shell("coordctl setup ticket agent"), "agent"), AgentTicket).origin.domain == "consul"
     wait_for(lambda: resolve(new, "primary.db") == [site.hosts["h2"].address], "a name of Consul's domain")
