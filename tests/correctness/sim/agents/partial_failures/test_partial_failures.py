@@ -68,6 +68,7 @@ async def test_leader_with_a_congested_uplink_is_replaced(cluster: SimulatedClus
 
 
 async def test_follower_that_cannot_send_to_the_leader_fails_no_node(cluster: SimulatedCluster) -> None:
+    await asyncio.sleep(1)  # an agent leaves a follower that does not know the leader yet
     for name in ("h3", "h4"):
         await cluster.start_agent(name)
     async with Contract(cluster) as contract:
