@@ -86,7 +86,7 @@ def test_backoff_beyond_the_maximum_is_blamed_on_a_wrong_clock() -> None:
     assert not jobs.ready("q", {first}, -minute // 60).free, "this worker's clock is only a second behind"
 
 
-@pytest.mark.parametrize("settings", [{"tries": 0}, {"pause": -1}, {"pause": 301}, {"pause": float("nan")}])
+@pytest.mark.parametrize("settings", [{"tries": 0}, {"backoff": -1}, {"backoff": 301}, {"backoff": float("nan")}])
 def test_invalid_settings_are_refused(client: Client, settings: dict[str, int]) -> None:
     with pytest.raises(InvalidError, match="mails"):
         WorkQueue(client, "mails", **settings)
