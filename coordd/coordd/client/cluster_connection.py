@@ -47,12 +47,12 @@ class ClusterConnection(AsyncClient):
 
     @property
     def is_registered(self) -> bool:
-        """Whether the servers know this client, so that a deduplicated write needs no registration first."""
+        """Return whether the servers know this client, so that a deduplicated write needs no registration first."""
         return bool(self._core.root.registration)
 
     @property
     def cluster_members(self) -> tuple[ServerInfo, ...]:
-        """The cluster's servers, as they were last announced. Empty at first, and behind an agent."""
+        """Return the cluster's servers, as they were last announced. The list is empty at first, and behind an agent."""
         return self._core.root.servers.members
 
     @property
@@ -62,12 +62,12 @@ class ClusterConnection(AsyncClient):
 
     @property
     def leader_term(self) -> int:
-        """The Raft term of the last leader that the servers have announced, or 0."""
+        """Return the Raft term of the last leader that the servers have announced, or 0."""
         return self._core.root.servers.term
 
     @property
     def unreachable_leaders(self) -> list[str]:
-        """Addresses of the leaders, of the cluster or its Raft groups, that this client reaches only
+        """Return the addresses of the leaders, of the cluster or its Raft groups, that this client reaches only
         through followers."""
         return self._core.detoured_leaders
 
@@ -88,7 +88,7 @@ class ClusterConnection(AsyncClient):
 
     @property
     def cluster_id(self) -> str:
-        """The cluster id, or "" until a server has reported it. Set it to the id saved from an
+        """Return the cluster id, or "" until a server has reported it. Set it to the id saved from an
         earlier run to keep a single server of another cluster from being trusted."""
         return self._core.root.servers.cluster_id
 

@@ -105,7 +105,7 @@ def test_holders_lose_their_locks_after_a_delay(tmp_path: Path, level: int, whol
 
 
 def test_group_above_the_level_of_its_root_cluster_is_restored(tmp_path: Path) -> None:
-    """A group's leader raises an old level by itself, while a leader of 0.9 may still hold the root cluster."""
+    """A group's leader raises an old level automatically, while a leader of 0.9 may still hold the root cluster."""
     group, settings = lost_state(), settings_in(tmp_path)
     date = group.time + YEAR
     group.done(c.KvPut("g/ttl", b"x", ttl_ms=60_000, expires_at=date))
