@@ -348,7 +348,7 @@ class Agent:
         file.before_close = audit.flush
         return audit
 
-    async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> "Agent | None":
+    async def run(self, stop: asyncio.Event, ready: Callable[[], None] = lambda: None) -> Agent | None:
         """Serve until `stop` is set or a task fails. `ready` is called once all listeners are
         open. If the node's name or id has changed, return the agent to run next."""
         self._control.close = stop.set
@@ -560,7 +560,7 @@ class Agent:
         self._guard.accept(self._settings_file.accept_cluster)
         self._listeners.reload_certificates(self._settings_file.tls)
 
-    def _start(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         if self._tasks is None:
             work.close()
             raise RuntimeError("the agent does not run")
@@ -570,7 +570,7 @@ class Agent:
             work.close()
             raise TransportError("the agent is stopping") from None
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Start a task that handles a request or external data. Its exceptions are logged instead
         of stopping the agent."""
         try:

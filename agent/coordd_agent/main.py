@@ -147,7 +147,7 @@ def _fail(error: BaseException) -> int:
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
 
-def _create_agent(read: Callable[[], "AgentSettings"], config: Path | None) -> "Agent":
+def _create_agent(read: Callable[[], AgentSettings], config: Path | None) -> Agent:
     """Create the agent. Raises: as `Agent`. If an agent that has run before lacks a file, that may be on a file system
     that is mounted late, so the error is an InUseError, after which systemd restarts the agent."""
     from coordd_agent.agent import Agent
@@ -162,7 +162,7 @@ def _create_agent(read: Callable[[], "AgentSettings"], config: Path | None) -> "
         raise
 
 
-async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager, config: Path | None) -> None:
+async def _run(read: Callable[[], AgentSettings], manager: ServiceManager, config: Path | None) -> None:
     agent = _create_agent(read, config)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()

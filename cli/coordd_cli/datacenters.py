@@ -15,7 +15,7 @@ import uuid
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
 import msgspec
 import typer
@@ -56,7 +56,6 @@ from coordd_cli.core.parsing.values import duration_in
 if TYPE_CHECKING:
     from coordd.client.request_types import ClientRequest
 
-T = TypeVar("T")
 
 app = noun()
 
@@ -266,7 +265,7 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
     return any(remote.cluster_id == cluster_id for remote in datacenters.joined)
 
 
-def _request_remote(call: Call, name: str, request: "ClientRequest[T]") -> T:
+def _request_remote[T](call: Call, name: str, request: ClientRequest[T]) -> T:
     """Send a request to the remote cluster through the local servers, which proves that they can
     reach it."""
     from coordd.client import request_types

@@ -1,7 +1,7 @@
 """The exceptions that coordd raises. Their messages say what to do. Any other exception is a
 bug."""
 
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 
 class CoorddError(Exception):
@@ -210,10 +210,7 @@ def request_error(code: str, text: str, hint: str = "", reason: str = "") -> Req
     return _BY_CODE.get(code, RequestError)(text, hint, reason)
 
 
-_E = TypeVar("_E", bound=CoorddError)
-
-
-def reworded(error: _E, text: str) -> _E:
+def reworded[E: CoorddError](error: E, text: str) -> E:
     """Return an error of the same class and with the same reason, but with another text."""
     copy = type(error)(text)
     if isinstance(error, RequestError) and isinstance(copy, RequestError):

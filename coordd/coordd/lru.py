@@ -9,14 +9,10 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
-from typing import Any, Generic, TypeVar, cast
-
-K = TypeVar("K")
-V = TypeVar("V")
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 
-class LruCache(Generic[K, V]):
+class LruCache[K, V]:
     """An LRU cache. It is not thread-safe.
 
     `size_of` must always return the same size for an entry. Without it, `max_size` counts entries.
@@ -73,7 +69,7 @@ class LruCache(Generic[K, V]):
         self.evict_while(lambda _: True)
 
 
-class SharedCache(Generic[K, V]):
+class SharedCache[K, V]:
     """A thread-safe LRU cache that is bounded in bytes."""
 
     def __init__(self, max_bytes: int) -> None:
@@ -91,7 +87,7 @@ class SharedCache(Generic[K, V]):
             self._entries.put(key, (value, size))
 
 
-def cached_if_short(entries: int, max_length: int) -> Callable[[F], F]:
+def cached_if_short[F: Callable[..., Any]](entries: int, max_length: int) -> Callable[[F], F]:
     """Like `lru_cache`, but strings that are longer in total bypass the cache, which is therefore bounded in bytes."""
 
     def decorate(function: F) -> F:

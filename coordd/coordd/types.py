@@ -149,7 +149,7 @@ class LogSlice(msgspec.Struct, frozen=True, array_like=True):
     def last(self) -> Index:
         return self.first + len(self.entries) - 1
 
-    def part(self, first: Index, last: Index) -> "LogSlice":
+    def part(self, first: Index, last: Index) -> LogSlice:
         """Return the entries from `first` to `last`, at least one. All of them must be here."""
         entries = self.entries[first - self.first : last - self.first + 1]
         return LogSlice(first, entries, runs_between(self.runs, first, last))

@@ -76,13 +76,13 @@ def _child(options: argparse.Namespace) -> dict[str, float]:
     return {"rate": count / options.seconds, "p50": latencies[count // 2], "p99": latencies[count * 99 // 100]}
 
 
-def start(leader: ServerProcess, token: str, clients: int, keys: int, seconds: float) -> "subprocess.Popen[str]":
+def start(leader: ServerProcess, token: str, clients: int, keys: int, seconds: float) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "tests.bench.endurance", "--clients", str(clients), "--keys", str(keys)]
     command += ["--seconds", str(seconds), f"--child={leader.client_address} {leader.keys.public} {token}"]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def outcome(child: "subprocess.Popen[str]") -> dict[str, float]:
+def outcome(child: subprocess.Popen[str]) -> dict[str, float]:
     output, _ = child.communicate()
     if child.returncode:
         raise SystemExit("a load has failed")

@@ -41,7 +41,7 @@ class EtcdServer:
         """The address for clients."""
         self._command = [str(program)]
 
-    def configure(self, members: "list[EtcdServer]", settings: Mapping[str, object]) -> None:
+    def configure(self, members: list[EtcdServer], settings: Mapping[str, object]) -> None:
         options = {
             "name": self.name,
             "data-dir": self.data,

@@ -45,7 +45,7 @@ class SavedCluster(ServerCluster):
 
     def unpack(self, file: Path) -> None:
         with tarfile.open(file) as archive:
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # keeps directories private; new in 3.11.4
+            archive.extraction_filter = tarfile.tar_filter  # keeps directories private
             archive.extractall(self.directory)
         for server in self.servers:
             server.keys = load_key_file(server.directory / "key")

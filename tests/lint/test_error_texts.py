@@ -102,7 +102,7 @@ class _Scope:
                     if _ERROR_NAME.fullmatch(ast.unparse(kind)):
                         yield ast.unparse(patterns[names.index("text")])
 
-    def passed_texts(self, scopes: dict[str, "_Scope"]) -> Iterator[tuple["_Scope", str]]:
+    def passed_texts(self, scopes: dict[str, _Scope]) -> Iterator[tuple[_Scope, str]]:
         """Yield the parameters of the module's functions to which this one passes a text."""
         for node in self.nodes:
             if isinstance(node, ast.Call) and (callee := scopes.get(ast.unparse(node.func).removeprefix("self."))):

@@ -93,14 +93,8 @@ def test_only_the_command_line_prints() -> None:
     assert not prints, "servers and agents log; they do not print"
 
 
-def test_task_cancellation_cannot_be_lost() -> None:
-    """On Python 3.11, `asyncio.wait_for` loses a cancellation that coincides with the result."""
-    offenders = [path for path in product_modules() if "asyncio.wait_for(" in path.read_text(encoding="utf-8")]
-    assert not list(map(relative, offenders))
-
-
 def test_file_checks_do_not_hide_access_errors() -> None:
-    """From Python 3.14 on, `Path.exists` and its relatives hide errors. `coordd.processes.file_access` raises them."""
+    """`Path.exists` and its relatives hide errors. `coordd.processes.file_access` raises them."""
     silent = re.compile(r"(?<!os\.path)\.(exists|is_(dir|file|mount|symlink|socket|fifo|block_device|char_device))\(")
     assert not [relative(path) for path in product_modules() if silent.search(path.read_text(encoding="utf-8"))]
 

@@ -25,8 +25,8 @@ from tests.support.waiting import TIMEOUT_S, wait_until_ready
 
 
 def coordctl(
-    cluster: ServerCluster | Cluster, *arguments: str, agent: "AgentProcess | None" = None
-) -> "subprocess.CompletedProcess[str]":
+    cluster: ServerCluster | Cluster, *arguments: str, agent: AgentProcess | None = None
+) -> subprocess.CompletedProcess[str]:
     """Run coordctl against the servers, or against `agent`."""
     environment = {**cluster.environment, "COORD_TIMEOUT_S": f"{TIMEOUT_S:g}"}
     if agent is not None:
@@ -34,7 +34,7 @@ def coordctl(
     return fork_server.run("coordctl", arguments, environment, timeout=2 * TIMEOUT_S)
 
 
-def run_coordctl(cluster: ServerCluster | Cluster, *arguments: str | Path, agent: "AgentProcess | None" = None) -> str:
+def run_coordctl(cluster: ServerCluster | Cluster, *arguments: str | Path, agent: AgentProcess | None = None) -> str:
     """Run a command that must succeed, and return its standard output."""
     result = coordctl(cluster, *map(str, arguments), agent=agent)
     assert result.returncode == 0, result.stderr
@@ -89,7 +89,7 @@ class AgentProcess(LocalAgent):
             self.cluster.servers, own | {"sync": {"interval_s": self.sync_interval_s}} | tomllib.loads(extra)
         )
 
-    def copy_data_of(self, other: "AgentProcess") -> None:
+    def copy_data_of(self, other: AgentProcess) -> None:
         """Copy another agent's data, as if its disk were cloned. Temporary files may vanish during the copy, and are
         skipped.
         """

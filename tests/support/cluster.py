@@ -16,7 +16,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import zmq
 
@@ -57,8 +57,6 @@ from tests.support.launchers import python_command, python_launcher
 from tests.support.membership import MembershipChange, has_taken_effect
 from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
 
-T = TypeVar("T")
-
 TOLERANT = Autopilot(last_contact_ms=10_000, max_trailing_logs=10_000)
 """On a busy machine a healthy server may be silent or lag for several seconds."""
 MAX_HEARTBEAT_TIMEOUT_MS = 600_000
@@ -67,7 +65,7 @@ TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownErro
 """The errors that an election causes. On a busy machine there may be one at any time."""
 
 
-def retry(request: Callable[[], T], what: str = "") -> T:
+def retry[T](request: Callable[[], T], what: str = "") -> T:
     """Repeat a request until it raises no transient error, and return its result."""
 
     def attempt() -> list[T]:
@@ -132,7 +130,7 @@ class ServerProcess(LocalServer):
         )
         super().start()
 
-    def run(self, *options: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Run `coordd` with this server's configuration until it exits."""
         command = python_command(self.command, ["--config", str(self.config), *options])
         return subprocess.run(command, capture_output=True, text=True, timeout=3 * TIMEOUT_S, check=False)
@@ -395,7 +393,7 @@ class DirectConnection:
         self._last = 0
         wait_for(lambda: writable(self._dealer) or not server.running, f"a connection to {server.name}")
 
-    def __enter__(self) -> "DirectConnection":
+    def __enter__(self) -> DirectConnection:
         return self
 
     def __exit__(self, *exception: object) -> None:

@@ -13,7 +13,7 @@ def dev_ports() -> list[str]:
     ]
 
 
-def read_addresses(process: "subprocess.Popen[str]") -> dict[str, str]:
+def read_addresses(process: subprocess.Popen[str]) -> dict[str, str]:
     """Wait until `coordctl dev --output json` is ready, and return the addresses that it prints."""
     assert process.stdout is not None
     text = ""

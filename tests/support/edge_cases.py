@@ -2,14 +2,13 @@
 
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 from hypothesis import strategies as st
 
 __all__ = ["STRINGS", "of_type"]
 
-T = TypeVar("T")
 
 NESTED = "[" * 5000 + "]" * 5000
 STRINGS = st.sampled_from(

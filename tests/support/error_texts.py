@@ -1,6 +1,6 @@
 """Phrases of error messages for use as keys and names, and replies as older versions send them."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -8,8 +8,6 @@ from coordd.messages.client import Error, ReadResult, Written
 from coordd.messages.command import Failure
 from coordd.messages.refusals import Reason
 from coordd.messages.results import StepError, Transacted
-
-T = TypeVar("T")
 
 REASONS = [reason for kind in Reason.__subclasses__() for reason in kind]
 MATCHED_PHRASES = (
@@ -45,7 +43,7 @@ MATCHED_PHRASES = (
 """What some version has searched for in the text of an error."""
 
 
-def without_reasons(reply: T) -> T:
+def without_reasons[T](reply: T) -> T:
     """Return a reply or result without its reasons."""
     message: Any = reply
     match message:

@@ -89,7 +89,7 @@ class EtcdClient:
     def count(self, key_prefix: bytes) -> int:
         return int(self.call("Range", **prefix(key_prefix), count_only=True).count)
 
-    def stream(self, method: str) -> "Stream":
+    def stream(self, method: str) -> Stream:
         request, call = self._bind(method, self._channel.stream_stream)
         self._streams.append(Stream(request, lambda requests: call(requests, metadata=self._metadata)))
         return self._streams[-1]

@@ -102,7 +102,7 @@ def run(
     stdin: bytes = b"",
     timeout: float = 60,
     first: str = "",
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a program until it exits. Invalid UTF-8 in its output is kept as surrogates."""
     with TemporaryFile() as stdin_file, TemporaryFile() as stdout_file, TemporaryFile() as stderr_file:
         stdin_file.write(stdin)

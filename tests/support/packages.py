@@ -78,7 +78,6 @@ def source(python: Path, name: str, version: str) -> Path:
     directory = DIRECTORY / archive.name.removesuffix(".tar.gz")
     shutil.rmtree(directory, ignore_errors=True)
     with tarfile.open(archive) as opened:
-        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         opened.extractall(DIRECTORY)
     return directory
 

@@ -2,16 +2,13 @@
 
 import argparse
 from collections.abc import Sequence
-from typing import TypeVar
-
-Item = TypeVar("Item")
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--part", type=parse_part, default=(1, 1), metavar="K/N", help="only the K-th of N equal parts")
 
 
-def part_of(items: Sequence[Item], part: tuple[int, int]) -> Sequence[Item]:
+def part_of[Item](items: Sequence[Item], part: tuple[int, int]) -> Sequence[Item]:
     number, parts = part
     return items[number - 1 :: parts]
 

@@ -30,11 +30,11 @@ def _status(url: str) -> int:
         try:
             connection.request("GET", "/")
             return connection.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0
 
 
-def _start(stack: ExitStack, environment: Mapping[str, str], arguments: Sequence[str]) -> "subprocess.Popen[bytes]":
+def _start(stack: ExitStack, environment: Mapping[str, str], arguments: Sequence[str]) -> subprocess.Popen[bytes]:
     process = stack.enter_context(subprocess.Popen(python_command("coordctl", list(arguments)), env=environment))
     stack.callback(process.terminate)
     return process

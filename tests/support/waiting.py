@@ -5,19 +5,18 @@ import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from coordd.testing.readiness import Metrics, find_pending
 
 __all__ = ["TIMEOUT_S", "eventually", "wait_for", "wait_until_ready"]
 
-T = TypeVar("T")
 
 TIMEOUT_S = 60.0 * float(os.environ.get("COORDD_TIMEOUT_FACTOR", "1"))
 """The deadline for anything that should happen soon, even on a slow and busy machine."""
 
 
-def wait_for(condition: Callable[[], T | None], what: str = "", *, timeout_s: float = TIMEOUT_S) -> T:
+def wait_for[T](condition: Callable[[], T | None], what: str = "", *, timeout_s: float = TIMEOUT_S) -> T:
     """Poll until `condition` returns a true value, and return that value.
 
     The interval grows with the time waited, since a condition may send a request to a server.
@@ -44,7 +43,7 @@ def wait_until_ready(
         raise
 
 
-async def eventually(
+async def eventually[T](
     condition: Callable[[], T | Awaitable[T | None] | None],
     what: str = "",
     *,

@@ -97,7 +97,7 @@ class _Answer(NamedTuple):
 
 
 class _Lookup(NamedTuple):
-    task: "asyncio.Task[_CacheEntry | CoorddError]"
+    task: asyncio.Task[_CacheEntry | CoorddError]
     started_at: float
 
 

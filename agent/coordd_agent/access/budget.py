@@ -19,7 +19,6 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from coordd.fair_queue import FairQueue
@@ -27,8 +26,6 @@ from coordd.quotas import Held
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.access.worker import FilterWorker
 from coordd_agent.runtime.limits import LoggedQuota
-
-T = TypeVar("T")
 
 BYTES_PER_ITERATION = 256 * 1024
 SLICE_BYTES = 64 * 1024
@@ -86,7 +83,7 @@ class LoopBudget:
             async with turn:
                 yield
 
-    async def in_thread(self, work: Callable[[], T], token: str, result: object = None, size: int = 0) -> T:
+    async def in_thread[T](self, work: Callable[[], T], token: str, result: object = None, size: int = 0) -> T:
         """Run work that is too slow for the loop (`worker.py`), and count the memory of the result
         that it needs meanwhile. Raises: BusyError, and the errors of `work`."""
         with self._holding(result, size, token):

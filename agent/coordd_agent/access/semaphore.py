@@ -29,7 +29,7 @@ class FairSemaphore:
             try:
                 async with asyncio.timeout(timeout_s):
                     await granted
-            except (TimeoutError, asyncio.CancelledError):
+            except TimeoutError, asyncio.CancelledError:
                 self.waiting.discard(waiter)
                 self.release(held)
                 raise

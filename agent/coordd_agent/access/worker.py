@@ -6,15 +6,12 @@ first job waits for at most one job of each other caller, however many these hav
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from coordd.errors import BusyError
 from coordd.fair_queue import Owner
 from coordd.quotas import Caller, Held, Quota
 from coordd_agent.access.semaphore import FairSemaphore
 from coordd_agent.runtime.limits import LoggedQuota, record_refusal
-
-T = TypeVar("T")
 
 MAX_JOBS = 8192
 """One write can wake thousands of blocking queries with filters."""
@@ -28,7 +25,7 @@ class SerialWorker(FairSemaphore):
     def __init__(self) -> None:
         super().__init__(Quota(1, "threads"))
 
-    async def run(self, owner: Owner, turn: Held, work: Callable[[], T]) -> T:
+    async def run[T](self, owner: Owner, turn: Held, work: Callable[[], T]) -> T:
         """Run `work` in the turn that the owner has acquired, and release the turn."""
 
         def finish(job: asyncio.Future[T]) -> None:
@@ -47,7 +44,7 @@ class FilterWorker:
         self._quota = LoggedQuota(_LIMIT, MAX_JOBS, "filters and patterns that wait to be evaluated")
         self._worker = SerialWorker()
 
-    async def run(self, caller: Caller, work: Callable[[], T]) -> T:
+    async def run[T](self, caller: Caller, work: Callable[[], T]) -> T:
         """Run `work` in the caller's turn, and return its result or raise its exception. Raises: BusyError."""
         with self._quota.slot(caller):
             try:

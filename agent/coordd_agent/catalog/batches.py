@@ -40,7 +40,7 @@ class Batch:
     def encoded_size(self) -> int:
         return len(msgspec.msgpack.encode(self))
 
-    def extend(self, other: "Batch") -> None:
+    def extend(self, other: Batch) -> None:
         self.services += other.services
         self.checks += other.checks
         self.removed_checks += other.removed_checks

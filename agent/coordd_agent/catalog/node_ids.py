@@ -2,9 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
-_T = TypeVar("_T")
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 # Consul accepts two digits, but then a removed node's name could match the prefix of another node's
 # id.
@@ -19,6 +17,6 @@ def is_id_prefix(text: str) -> bool:
     return _PART.fullmatch(text) is not None
 
 
-def find_by_id(nodes: Iterable[_T], prefix: str, id_of: Callable[[_T], str]) -> _T | None:
+def find_by_id[T](nodes: Iterable[T], prefix: str, id_of: Callable[[T], str]) -> T | None:
     matches = [node for node in nodes if id_of(node).startswith(prefix.lower())]
     return matches[0] if len(matches) == 1 else None

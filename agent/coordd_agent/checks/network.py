@@ -16,15 +16,13 @@ import socket
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coordd.messages.check import CheckSpec
 from coordd.settings.config import split_host_port
 from coordd_agent.checks.schedule import Outcome
 from coordd_agent.checks.tls import python_restricts_ciphers, tls_context
 from coordd_agent.settings import CheckSettings
-
-T = TypeVar("T")
 
 _MAX_LOOKUPS = 256
 _MAX_THREADS = 32
@@ -47,7 +45,7 @@ class Threads:
         self._maximum = maximum
         self._running: dict[Hashable, asyncio.Future[Callable[[], Any]]] = {}
 
-    async def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function, or wait for the same call if it is already running. Raises: OSError if
         too many calls are running; RuntimeError if no thread can be started; also what the function raises."""
         key = (function, arguments)
@@ -62,7 +60,7 @@ class Threads:
         return result
 
     def _work(
-        self, running: "asyncio.Future[Callable[[], Any]]", key: tuple[Callable[..., Any], tuple[Any, ...]]
+        self, running: asyncio.Future[Callable[[], Any]], key: tuple[Callable[..., Any], tuple[Any, ...]]
     ) -> None:
         function, arguments = key
         try:
@@ -75,9 +73,7 @@ class Threads:
         except RuntimeError:
             return  # the event loop is closed, so the result is no longer needed
 
-    def _complete(
-        self, key: Hashable, running: "asyncio.Future[Callable[[], Any]]", outcome: Callable[[], Any]
-    ) -> None:
+    def _complete(self, key: Hashable, running: asyncio.Future[Callable[[], Any]], outcome: Callable[[], Any]) -> None:
         del self._running[key]
         running.set_result(outcome)
 

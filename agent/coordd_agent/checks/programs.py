@@ -88,7 +88,7 @@ async def run_program(arguments: Sequence[str]) -> Result:
     return Result(-signal.SIGKILL if code is None else code, program.output())
 
 
-async def _start(arguments: Sequence[str], program: "_Program") -> tuple[asyncio.SubprocessTransport, "_Output"]:
+async def _start(arguments: Sequence[str], program: _Program) -> tuple[asyncio.SubprocessTransport, _Output]:
     """Start a program with a pipe as its output. For `subprocess.PIPE`, uvloop would pass a socket,
     which a script can't open as /dev/stdout or /dev/stderr. Raises: OSError."""
     read_end, write_end = os.pipe()
@@ -114,7 +114,7 @@ class _Output:
     """Reads a program's output from a pipe. uvloop's `connect_read_pipe` closes its descriptor twice,
     and another thread may have reused the number in between."""
 
-    def __init__(self, descriptor: int, program: "_Program") -> None:
+    def __init__(self, descriptor: int, program: _Program) -> None:
         self._descriptor = descriptor
         self._program = program
         self._loop = asyncio.get_running_loop()

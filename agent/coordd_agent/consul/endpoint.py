@@ -30,7 +30,7 @@ Go client. If its body is empty or not one JSON document, it declares `Answer[by
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import msgspec
 
@@ -43,18 +43,9 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import JsonError, decode
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
     from coordd_agent.consul.caller import Caller
     from coordd_agent.requests.agent_info import AboutAgent
 
-    T = TypeVar("T", default=Any)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
-
-U = TypeVar("U")
 
 Json: TypeAlias = Any
 """What `msgspec.json` can encode: dicts, lists, text, numbers, None."""
@@ -65,7 +56,7 @@ Stream: TypeAlias = AsyncIterable[bytes]
 Method: TypeAlias = Literal["GET", "PUT", "POST", "DELETE"]
 
 
-class Answer(msgspec.Struct, Generic[T], frozen=True):
+class Answer[T = Any](msgspec.Struct, frozen=True):
     """A complete reply. A `body` of bytes is sent as it is, anything else as JSON."""
 
     body: T | bytes = b""
@@ -86,7 +77,7 @@ ABSENT = Answer(status=404, content_type="", has_query_meta=False)
 """The 404 reply. As with most of Consul's endpoints, it has no query metadata headers."""
 
 
-class Read(msgspec.Struct, Generic[T], frozen=True):
+class Read[T = Any](msgspec.Struct, frozen=True):
     """A query to the cluster. `filter` is the kind of item to which `filter=` applies, or "" for
     none."""
 
@@ -106,7 +97,7 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     `Caller.is_plain` is false."""
 
 
-class Write(msgspec.Struct, Generic[T], frozen=True):
+class Write[T = Any](msgspec.Struct, frozen=True):
     """A command to the cluster. `show` gets its result. A `Failure` becomes an error before that."""
 
     command: Command
@@ -130,14 +121,14 @@ class Request(msgspec.Struct, frozen=True):
     """Headers, by name in lower case."""
     body: bytes
     token: str
-    cluster: "Caller"
+    cluster: Caller
     """The cluster client, with this request's token, consistency and deadline."""
-    agent: "AboutAgent"
+    agent: AboutAgent
     """The local agent's state and operations."""
     moved: Answer | None = None
     """If the path has empty parts: the redirect to the path without them."""
 
-    def decoded(
+    def decoded[U](
         self,
         shape: type[U],
         complaint: str = "Request decode failed",
@@ -154,7 +145,7 @@ class Request(msgspec.Struct, frozen=True):
         tenancy.check_body(body, self.path)
         return body
 
-    async def at(self, datacenter: str) -> "Request":
+    async def at(self, datacenter: str) -> Request:
         """Return the same request to the datacenter that its body names, or to this one for "".
         Raises: NoPathError."""
         if datacenter in ("", self.agent.datacenter):

@@ -61,6 +61,6 @@ def _decode(incoming: Incoming) -> object:
             body = unwrap_forwarded(body)
         if isinstance(body, Write):
             body = command_decoder.decode(body.command)
-    except (TransportError, msgspec.DecodeError, ValueError, RecursionError):
+    except TransportError, msgspec.DecodeError, ValueError, RecursionError:
         return None
     return body

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, NotRequired, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NotRequired, TypeAlias, TypedDict
 
 import msgspec
 
@@ -31,15 +31,12 @@ else:
 """The fields of services, nodes and checks that `consul_fields` defines."""
 
 
-T = TypeVar("T")
-
-
 class Document(msgspec.Struct, rename="pascal", omit_defaults=True):
     """A document used in both requests and responses. Responses omit fields that have their default
     value, unless they are declared with `always`."""
 
 
-def always(kind: Callable[[], T], name: str | None = None) -> T:
+def always[T](kind: Callable[[], T], name: str | None = None) -> T:
     """Declare a field that responses always include. In a request it is optional, and defaults to
     `kind()`."""
     field: T = msgspec.field(default_factory=partial(kind), name=name)  # msgspec takes a plain `tuple` for a default

@@ -14,7 +14,6 @@ BATCH_SIZE = 64
 MAX_BYTES = 4_096
 """Longer datagrams are truncated and then fail to parse. No real query is nearly as long."""
 ID_BYTES = 2
-_IP_PKTINFO = getattr(socket, "IP_PKTINFO", 8)  # Python has this name since 3.14
 _CONTROL_BYTES = socket.CMSG_SPACE(20)
 _LOOPBACK = ("127.", "::ffff:127.")
 _DONTWAIT = int(socket.MSG_DONTWAIT)
@@ -38,7 +37,7 @@ class Datagrams:
         self._loopback_only = host.startswith("127.") or host == "::1"
         self._batch: list[tuple[bytes, _Control, int, Any]] = []
         if host == "0.0.0.0":  # noqa: S104  compared, not bound
-            udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
         elif host == "::":
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
 
@@ -96,4 +95,4 @@ def _source(control: _Control) -> _Control:
     if control[0][0] != socket.IPPROTO_IP:
         return control
     # Interface index 0 lets the routing table choose the outgoing interface.
-    return [(socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + control[0][2][4:])]
+    return [(socket.IPPROTO_IP, socket.IP_PKTINFO, bytes(4) + control[0][2][4:])]

@@ -42,7 +42,7 @@ class RecentResponses:
         self._budget, self._random = budget, random
         self._due_at = self._began = 0.0
 
-    def __iter__(self) -> "RecentResponses":
+    def __iter__(self) -> RecentResponses:
         return self
 
     def __next__(self) -> bytes:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address
 from struct import Struct
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias
 
 from coordd.settings.config import is_host
 from coordd_agent.settings import SoaSettings
@@ -37,7 +37,6 @@ _MAX_MEMO_BYTES = 8 * 1024 * 1024
 _MEMO_ENTRY_BYTES = 128
 
 Name: TypeAlias = bytes
-_T = TypeVar("_T")
 
 
 class ResourceRecord(NamedTuple):
@@ -49,15 +48,15 @@ class ResourceRecord(NamedTuple):
     """The name at the end of the data, if there is one. It is stored separately because it may be compressed."""
 
 
-class _Memo(dict[str, _T]):
+class _Memo[T](dict[str, T]):
     """A function's results, which are cleared once they exceed `_MAX_MEMO_BYTES`. Unlike with `LruCache`, a hit
     runs no Python code, and an answer may need thousands."""
 
-    def __init__(self, function: Callable[[str], _T]) -> None:
+    def __init__(self, function: Callable[[str], T]) -> None:
         self._function = function
         self._bytes = 0
 
-    def __missing__(self, text: str) -> _T:
+    def __missing__(self, text: str) -> T:
         if self._bytes > _MAX_MEMO_BYTES:
             self.clear()
             self._bytes = 0
@@ -66,7 +65,7 @@ class _Memo(dict[str, _T]):
         return result
 
 
-def _memoized(function: Callable[[str], _T]) -> Callable[[str], _T]:
+def _memoized[T](function: Callable[[str], T]) -> Callable[[str], T]:
     return _Memo(function).__getitem__
 
 

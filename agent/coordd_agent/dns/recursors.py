@@ -111,7 +111,7 @@ class Recursors:
             try:
                 async with asyncio.timeout(self._settings.recursor_timeout_ms / 1000):
                     reply = await (_over_tcp if over_tcp else _over_udp)(server, outgoing, question)
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 continue
             if reply[3] & 15 in (NOERROR, NXDOMAIN):
                 return reply
@@ -299,7 +299,7 @@ def _addresses(reply: bytes, offset: int) -> tuple[ResourceRecord, ...] | None:
                 records.append(ResourceRecord(owner, kind, ttl, b"", _name(reply, start)[0]))
             elif len(data) == {A: 4, AAAA: 16}.get(kind):
                 records.append(ResourceRecord(owner, kind, ttl, data))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     is_partial = count > _MAX_HOST_RECORDS or reply[2] & _TRUNCATED
     return None if is_partial and all(record.type == CNAME for record in records) else tuple(records)

@@ -13,15 +13,13 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, repeat
 from operator import getitem, mul
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from coordd_agent.dns.packets import DnsAnswer, Pool, Record, count_aliases, encode_each, keep_only_glue
 from coordd_agent.dns.question import Question
 from coordd_agent.dns.records import AAAA, A, ResourceRecord
-
-_T = TypeVar("_T")
 
 _MAX_LISTED_ROUND = 8
 """The longest round whose orders are all kept in a list, which grows with its square."""
@@ -33,7 +31,7 @@ OBJECT_BYTES = 48
 """Memory for a `bytes` object and a reference to it, beyond its content."""
 
 
-def in_rounds(items: Sequence[_T], period: int, length: int, random: Callable[[], float]) -> Iterator[_T]:
+def in_rounds[T](items: Sequence[T], period: int, length: int, random: Callable[[], float]) -> Iterator[T]:
     """Return the first `period` items forever, in rounds of `length` that each start at a random item."""
     starts = map(math.floor, map(mul, repeat(float(length)), iter(random, None)))
     if period == length <= _MAX_LISTED_ROUND:
@@ -43,16 +41,16 @@ def in_rounds(items: Sequence[_T], period: int, length: int, random: Callable[[]
     return chain.from_iterable(_half_rounds(items, period, length, starts))
 
 
-def _half_rounds(items: Sequence[_T], period: int, length: int, starts: Iterator[int]) -> Iterator[Sequence[_T]]:
+def _half_rounds[T](items: Sequence[T], period: int, length: int, starts: Iterator[int]) -> Iterator[Sequence[T]]:
     while True:
         for first, start in zip(range(0, period, length), starts, strict=False):
             yield items[first + start : first + length]
             yield items[first : first + start]
 
 
-def rotated(items: Sequence[_T], tiers: Sequence[int], turn: int, count: int) -> list[_T]:
+def rotated[T](items: Sequence[T], tiers: Sequence[int], turn: int, count: int) -> list[T]:
     """Return the first `count` items in the order of this turn. `tiers` has the length of each tier."""
-    result: list[_T] = []
+    result: list[T] = []
     first = 0
     for length in tiers:
         start, end = first + turn % length, first + length
@@ -105,8 +103,8 @@ def rotation_of(
     return _rotation(pool.records, pool.tiers, count, encode, sum(map(_size, held + answer.additional)))
 
 
-def _rotation(
-    items: Sequence[_T], tiers: Sequence[int], count: int, encode: Callable[[list[_T]], bytes], size: int
+def _rotation[T](
+    items: Sequence[T], tiers: Sequence[int], count: int, encode: Callable[[list[T]], bytes], size: int
 ) -> Rotation:
     """Return the rotation that passes the first `count` distinct items of each turn to `encode`."""
     needed = count + len(items) - len(set(items))

@@ -86,7 +86,7 @@ StartTask: TypeAlias = Callable[[Coroutine[None, None, None]], asyncio.Task[None
 
 
 class _Queued(NamedTuple):
-    server: "DnsServer"
+    server: DnsServer
     packet: bytes
     sender: Sender
     transport: Transport
@@ -149,7 +149,7 @@ class DnsServer:
         """Return the number of connections of all servers that share this one's `DnsLoad`."""
         return len(self._connections)
 
-    async def __aenter__(self) -> "DnsServer":
+    async def __aenter__(self) -> DnsServer:
         asyncio.get_running_loop().add_reader(self._udp.fileno(), self._answer_batch)
         self._server = await asyncio.start_server(self._connected, sock=self._tcp, limit=1 << 16)
         return self

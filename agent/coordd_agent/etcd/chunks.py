@@ -22,7 +22,7 @@ _BUFFER_DIVISOR = 4
 
 class Chunk(NamedTuple):
     message: Message
-    read_next: Callable[[], Awaitable["Chunk"]] | None = None
+    read_next: Callable[[], Awaitable[Chunk]] | None = None
     """Reads the next chunk from the cluster; None for the last one. It can be called repeatedly."""
 
 

@@ -38,7 +38,7 @@ _Name: TypeAlias = tuple[str, KeyRange, bool]
 
 
 class EventBuffer:
-    def __init__(self, owner: "EventBuffers", name: _Name, feed: Feed) -> None:
+    def __init__(self, owner: EventBuffers, name: _Name, feed: Feed) -> None:
         self.name, self.feed = name, feed
         self.events: deque[Event] = deque()
         self.floor: Index | None = None

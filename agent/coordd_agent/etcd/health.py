@@ -52,7 +52,7 @@ class Health:
             # read would also wait for a long entry, and make a busy leader look absent.
             await self._requests.ask(RenewSession(""), "", PROBE_TIMEOUT_S)
             return True
-        except (NoLeaderError, NotLeaderError):
+        except NoLeaderError, NotLeaderError:
             return False
         except TimedOutError:  # the probe may only have been slow
             return self._requests.renewals.answered_at > began

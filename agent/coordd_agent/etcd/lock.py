@@ -92,7 +92,7 @@ async def _try_claim(caller: Caller, prefix: str, lease: int, value: bytes) -> C
             return own_claim
         if await caller.retry(partial(_is_next_change_a_deletion, caller, key, outcome.revision)):
             raise LEASE_NOT_FOUND()
-    except (asyncio.CancelledError, CoorddError):
+    except asyncio.CancelledError, CoorddError:
         caller.reset_deadline()
         await asyncio.shield(asyncio.ensure_future(_abandon_claim(caller, write, prefix, key, adopted)))
         raise
@@ -169,7 +169,7 @@ async def _wait_for_event(caller: Caller, query: ListKvEvents, matches: Callable
 
 
 async def _abandon_claim(
-    caller: Caller, write: "asyncio.Task[KvOutcome]", prefix: str, key: str, adopted: Claim | None
+    caller: Caller, write: asyncio.Task[KvOutcome], prefix: str, key: str, adopted: Claim | None
 ) -> None:
     """Delete a claim's key if this call was the last to write it, even if that write is still in flight.
 

@@ -20,20 +20,19 @@ agent with an audit log has no fast path, so `Method.answer` sees how each call 
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import REQUEST_TOO_LARGE, UNKNOWN, EtcdError, ReconnectError, record_limit
 
-T = TypeVar("T")
 UnaryHandler: TypeAlias = Callable[[Caller, Message], Awaitable[Message]]
 
 
 class FastCall(Protocol):
     """An admitted call on the fast path. It ends with `respond` or `continue_in_task`."""
 
-    def callback(self, step: "Callable[[FastCall, Caller, Message, T], None]") -> Callable[[T], None]:
+    def callback[T](self, step: Callable[[FastCall, Caller, Message, T], None]) -> Callable[[T], None]:
         """Return a callback that runs `step` with this call, its caller, its request and the
         callback's argument, unless the client has left. An exception of `step` fails the call."""
         ...

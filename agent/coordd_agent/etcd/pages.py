@@ -51,7 +51,7 @@ class Page(NamedTuple):
 
 
 class _SharedPage:
-    def __init__(self, page: "asyncio.Future[Page]") -> None:
+    def __init__(self, page: asyncio.Future[Page]) -> None:
         self.page = page
         self.waiters: set[asyncio.Future[None]] = set()
 

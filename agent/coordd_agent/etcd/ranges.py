@@ -52,7 +52,7 @@ class Cursor(NamedTuple):
     returned: int = 0
     """Number of keys up to and including `last_key`."""
 
-    def after(self, page: Range) -> "Cursor":
+    def after(self, page: Range) -> Cursor:
         if not page.pairs:  # other ranges of a transaction have filled the response
             return self
         return self._replace(last_key=page.pairs[-1].key, returned=self.returned + len(page.pairs))

@@ -46,7 +46,7 @@ class Start(NamedTuple):
     """A page without events at the current revision."""
 
     @classmethod
-    def of_result(cls, result: ReadResult) -> "Start":
+    def of_result(cls, result: ReadResult) -> Start:
         return cls(cluster_of(result.index), expect(result.value, KvEvents))
 
     def is_unrelated_to(self, start_revision: Index) -> bool:

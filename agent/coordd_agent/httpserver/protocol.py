@@ -133,8 +133,8 @@ class Connection(asyncio.Protocol):
         self,
         answers: Handler,
         idle_s: float,
-        on_begin: Callable[["Connection"], None] = lambda connection: None,
-        on_end: Callable[["Connection"], None] = lambda connection: None,
+        on_begin: Callable[[Connection], None] = lambda connection: None,
+        on_end: Callable[[Connection], None] = lambda connection: None,
         memory: BodyMemory | None = None,
     ) -> None:
         self.deadline = 0.0

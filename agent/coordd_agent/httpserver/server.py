@@ -54,7 +54,7 @@ DEADLINE_CHECK_S = 1.0
 HANDSHAKE_S = 10.0
 """Time for the whole handshake."""
 _TOO_MANY = "Your IP is issuing too many concurrent connections, please rate limit your calls"
-_LISTENERS: set["HttpServer"] = set()
+_LISTENERS: set[HttpServer] = set()
 """The running servers, which share the process's file descriptors."""
 
 
@@ -267,7 +267,7 @@ class HttpServer:
         host, port, *_ = self._listener.getsockname()
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
-    async def __aenter__(self) -> "HttpServer":
+    async def __aenter__(self) -> HttpServer:
         _LISTENERS.add(self)
         self._listen()
         self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)
@@ -308,7 +308,7 @@ class HttpServer:
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 client, peer = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:
                 log.warning("no connection can be accepted: %s", error.strerror or error)

@@ -15,7 +15,6 @@ import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from coordd.access.authorizer import authorizer_of
 from coordd.access.host_proofs import FIELD
@@ -49,7 +48,6 @@ from coordd_agent.services.persistence import Persistence, fresh_values
 
 log = logging.getLogger(__name__)
 
-R = TypeVar("R", bound=QueryResult)
 
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 _ASK_S = 10.0
@@ -251,7 +249,7 @@ class Enrolment:
                 return
         self._polls = _MAX_POLLS + 1
 
-    async def _read(self, query: Query, kind: type[R], token: str) -> R:
+    async def _read[R: QueryResult](self, query: Query, kind: type[R], token: str) -> R:
         reply = await self._cluster.ask(request_types.relay(Read(query), token, _ASK_S))
         return request_types.expect(request_types.expect(reply, ReadResult).value, kind)
 

@@ -36,7 +36,7 @@ class ClusterGuard:
         persistence: Persistence,
         configured: Mapping[str, str],
         connector: Connector,
-        spawn: Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"],
+        spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
     ) -> None:
         """`configured` has the servers in the agent's settings, as address → public key."""
         self.is_active = False

@@ -45,7 +45,7 @@ class AboutAgent:
     event_verdicts: LruCache[bytes, bool] = field(default_factory=lambda: LruCache(MAX_EVENT_VERDICTS))
     """Whether each user event is for this host; see `consul/events/targets.py`."""
 
-    def for_datacenter(self, remote: Datacenter) -> "AboutAgent":
+    def for_datacenter(self, remote: Datacenter) -> AboutAgent:
         return _RemoteView(self, remote)
 
     def metrics(self) -> Mapping[str, str | int | float | bool]:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from typing import IO, Any, TypeAlias, TypeVar
+from typing import IO, Any, TypeAlias
 
 from coordd import limits
 from coordd.backups import with_groups
@@ -21,7 +21,6 @@ from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import Body, ReplyBody, Write
 from coordd.messages.groups import GroupInfo
 
-T = TypeVar("T")
 Send: TypeAlias = Callable[[Body, float], Coroutine[Any, Any, ReplyBody]]
 """Sends a request to the cluster, with a timeout in seconds."""
 
@@ -67,7 +66,7 @@ async def restore(send: Send, content: bytes) -> None:
     await _run(send, work)
 
 
-async def _run(send: Send, work: Callable[[with_groups.Ask], T]) -> T:
+async def _run[T](send: Send, work: Callable[[with_groups.Ask], T]) -> T:
     loop, is_abandoned = asyncio.get_running_loop(), threading.Event()
 
     def ask(request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:

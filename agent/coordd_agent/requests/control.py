@@ -155,7 +155,7 @@ class Control:
         try:
             async with asyncio.timeout(_TOKEN_LOOKUP_S):
                 own = (await self.client.read(acl_query.OwnToken())).value
-        except (CoorddError, TimeoutError):
+        except CoorddError, TimeoutError:
             return ""
         if not isinstance(own, query.Tokens) or not own.tokens or own.tokens[0].details.method != AGENT:
             return ""

@@ -175,7 +175,7 @@ class RenewalLane:
         timeout_s = _timeout_s(max(pending.deadline for pending in batch))
         try:
             reply = request_types.expect(await self._cluster.ask(self._request(parts, timeout_s)), Renewed)
-        except (NotFoundError, DeniedError):  # an error of the whole batch says nothing about a caller's session
+        except NotFoundError, DeniedError:  # an error of the whole batch says nothing about a caller's session
             reply = None
         self.answered_at = time.monotonic()
         if reply is None:

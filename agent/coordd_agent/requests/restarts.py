@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Collection
 from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -41,7 +41,6 @@ from coordd_agent.services.runner import CheckRunner
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 RestartRequest: TypeAlias = ChangeRestart | PollRestart | PollChecks
 
 SILENCE_S = 15
@@ -331,7 +330,7 @@ class Restarts:
         checks = (await self._read(replace(query, times=True), Checks, deadline)).checks
         return [info for info in checks if info.check.id in query.ids and not info.check.service_id]
 
-    async def _read(self, query: Query, kind: type[T], deadline: float) -> T:
+    async def _read[T](self, query: Query, kind: type[T], deadline: float) -> T:
         result = await self._read_consistent(query, max(0.001, deadline - time.monotonic()))
         if result.filtered:
             raise DeniedError(

@@ -19,7 +19,7 @@ from typing import Any, Protocol, cast
 
 from coordd_agent.runtime.internal_errors import to_client_error
 
-running: "EagerTask | None" = None
+running: EagerTask | None = None
 """The eager task that is executing a step."""
 
 
@@ -60,7 +60,7 @@ class EagerTask:
                 awaited = coroutine.throw(asyncio.CancelledError())
             else:
                 awaited = coroutine.send(None)
-        except (StopIteration, asyncio.CancelledError):
+        except StopIteration, asyncio.CancelledError:
             self._coroutine = None
         except Exception as error:
             self._coroutine = None

@@ -6,16 +6,15 @@ no caller can cancel it for the others. Awaiting it resumes an `EagerTask` synch
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from coordd_agent.runtime import eager_task
 from coordd_agent.runtime.internal_errors import to_client_error
 
-T = TypeVar("T")
 StartTask = Callable[[Coroutine[None, None, None]], "asyncio.Task[None]"]
 
 
-class Future(Generic[T]):
+class Future[T]:
     __slots__ = ("_result", "_waiting", "here")
 
     def __init__(self) -> None:
@@ -45,7 +44,7 @@ class Future(Generic[T]):
             except Exception as error:  # the remaining callbacks must still run
                 to_client_error(error)
 
-    def future(self) -> "asyncio.Future[T]":
+    def future(self) -> asyncio.Future[T]:
         """Return an asyncio future for one caller, which may cancel it."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.then(lambda result: None if future.done() else future.set_result(result))

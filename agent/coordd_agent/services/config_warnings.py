@@ -9,19 +9,16 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 from coordd.errors import InvalidError
 from coordd.messages.validation import dns_fault
 from coordd_agent.services.registrations import Registrations
 
-T = TypeVar("T")
-
 MAX_WARNINGS = 50
 """Limit on the warnings in the reply to a reload."""
 _MAX_LENGTH = 1000
 
-_collector: ContextVar["_Collector | None"] = ContextVar("collector", default=None)
+_collector: ContextVar[_Collector | None] = ContextVar("collector", default=None)
 
 
 class _Collector(logging.Handler):
@@ -48,7 +45,7 @@ def collect_warnings() -> Iterator[list[str]]:
         _collector.reset(token)
 
 
-async def reload_with_warnings(
+async def reload_with_warnings[T](
     reload: Callable[[], Awaitable[T]], afterwards: Callable[[], list[str]]
 ) -> tuple[T, tuple[str, ...]]:
     """Return the result of `reload`, and its warnings followed by those of `afterwards`. Raises: as

@@ -26,15 +26,13 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from math import isfinite
 from types import UnionType
-from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
 from coordd import limits
 from coordd.messages import durations
 from coordd_agent.services.json_size import has_more_values, is_deeper
-
-T = TypeVar("T")
 
 Duration = Annotated[int, "duration", msgspec.Meta(extra_json_schema={"format": "duration"})]
 """A number of nanoseconds."""
@@ -61,7 +59,7 @@ _SYNTAX = {
     "Invalid \\": "in string escape code",
 }
 """Go's wording, by the prefix of Python's message."""
-_ALL_BUT_BRACKETS = re.compile(r'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.|(?!))*+"|(?!))++', re.DOTALL)
+_ALL_BUT_BRACKETS = re.compile(r'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.)*+")++', re.DOTALL)
 _TYPE_ERROR = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
 _TYPE_DESCRIPTIONS = {
     "int": "a whole number",
@@ -83,7 +81,7 @@ class JsonError(ValueError):
         super().__init__(text)
         self.in_file = in_file or text
 
-    def inside(self, step: str) -> "JsonError":
+    def inside(self, step: str) -> JsonError:
         """Return this error with the enclosing field or list index prepended to its key."""
         if self.in_file == str(self):
             return self
@@ -116,7 +114,7 @@ def parse_int(text: str) -> int:
     return int(text)
 
 
-def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping[str, str] = {}) -> T:
+def decode[T](body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping[str, str] = {}) -> T:
     """Decode JSON into a struct. With `strict`, an unknown field is an error. `aliases` maps other
     spellings to field names. Raises: JsonError."""
     if not body.strip():
@@ -143,7 +141,7 @@ class _Rules(NamedTuple):
     lists_of_one: bool
 
 
-def convert(
+def convert[T](
     document: Any,
     shape: type[T],
     *,

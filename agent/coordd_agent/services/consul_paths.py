@@ -90,7 +90,7 @@ def _modification_times(path: Path) -> Iterator[tuple[Path, int]]:
             files = sorted(path / entry.name for entry in islice(entries, _MAX_FILES) if entry.name.endswith(_SUFFIXES))
     except FileNotFoundError:
         return
-    except (NotADirectoryError, PermissionError):
+    except NotADirectoryError, PermissionError:
         files = [path]
     for file in files:
         yield from _visible_time(file)
@@ -100,7 +100,7 @@ def _visible_time(path: Path) -> Iterator[tuple[Path, int]]:
     """Yield the time of a path that exists, or else of the directory that the agent's user may not enter."""
     try:
         yield path, path.stat().st_mtime_ns
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     except PermissionError:
         yield from _visible_time(path.parent)

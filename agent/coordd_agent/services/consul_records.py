@@ -11,7 +11,7 @@ the catalog (`Registry.recover_results`), as it does with overridden tags.
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -29,8 +29,6 @@ from coordd_agent.services.persistence import Persistence, has_run_before
 from coordd_agent.services.registrations import NO_REGISTRATIONS, Registrations
 from coordd_agent.services.registry import Result, encode_reports
 from coordd_agent.services.services_files import read_files
-
-_T = TypeVar("_T", bound=msgspec.Struct)
 
 _INDEXES = ("CreateIndex", "ModifyIndex")
 _LOST_CHECK = "one of its checks could not be converted from Consul"
@@ -122,7 +120,7 @@ def convert_records(records: Records, from_files: Registrations) -> tuple[Regist
             record = msgspec.json.decode(text, type=_CheckRecord)
             try:
                 known = _with_check(known, record)
-            except (JsonError, RequestError):
+            except JsonError, RequestError:
                 incomplete.add(record.check.service_id)
                 raise
     for service_id in sorted(incomplete & known.services.keys()):
@@ -167,7 +165,7 @@ def _with_check(known: Registrations, record: _CheckRecord) -> Registrations:
     return registrations.add_check(known, spec, check.service_id)
 
 
-def _read(document: Mapping[str, Any], shape: type[_T]) -> _T:
+def _read[T: msgspec.Struct](document: Mapping[str, Any], shape: type[T]) -> T:
     """Decode a definition without its indexes, and without the unknown fields that are empty. Raises: JsonError."""
     known = {field.encode_name for field in msgspec.structs.fields(shape)}
     kept = {name for name, value in document.items() if name in known or (_has_value(value) and name not in _INDEXES)}

@@ -17,7 +17,7 @@ These functions are pure.
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from itertools import islice
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -39,7 +39,6 @@ from coordd_agent.services.registrations import (
 )
 
 _ByFile: TypeAlias = Mapping[str, FileDefinitions]
-_T = TypeVar("_T")
 
 
 def apply_files(
@@ -275,5 +274,5 @@ def _standalone_by_service(accepted: _ByFile) -> dict[str, dict[str, LocalCheck]
     return by_service
 
 
-def _newest(rows: Mapping[str, _T], count: int) -> dict[str, _T]:
+def _newest[T](rows: Mapping[str, T], count: int) -> dict[str, T]:
     return dict(islice(rows.items(), max(0, len(rows) - count), None))

@@ -4,7 +4,7 @@ import re
 from itertools import islice
 from typing import Any
 
-_UP_TO_VALUE = re.compile(rb'(?:[^",\[{]++|"(?:[^"\\]++|\\.?|(?!))*+"?|(?!))*+([,\[{]|\Z)', re.DOTALL)
+_UP_TO_VALUE = re.compile(rb'(?:[^",\[{]++|"(?:[^"\\]++|\\.?)*+"?)*+([,\[{]|\Z)', re.DOTALL)
 """Matches up to the next character that precedes a value, or to the end. It skips strings, even an
 unterminated one."""
 

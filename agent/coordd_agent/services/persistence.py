@@ -14,7 +14,6 @@ import threading
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -36,7 +35,6 @@ from coordd_agent.services.store import (
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 RESULTS_INTERVAL_S = 1.0
 """Interval between writes of check results, which change often and are batched."""
@@ -291,7 +289,7 @@ class Persistence:
     def close(self) -> None:
         self._lock.close()
 
-    def _read_json(self, name: str, kind: type[T]) -> T | None:
+    def _read_json[T](self, name: str, kind: type[T]) -> T | None:
         """Return None if the file is missing or empty. Raises: StorageError."""
         content = read_small(self.directory / name)
         try:

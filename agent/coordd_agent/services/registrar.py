@@ -53,7 +53,7 @@ REAP_INTERVAL_S = 5.0
 
 class _Waiting(NamedTuple):
     change: Change
-    done: "asyncio.Future[None]"
+    done: asyncio.Future[None]
 
 
 class Registrar:
@@ -235,7 +235,7 @@ def _log_changes(registered: Registrations, before: Registrations) -> None:
         log.info("maintenance of service %s ended", key)
 
 
-def _resolve(done: "asyncio.Future[None]", error: RequestError | None) -> None:
+def _resolve(done: asyncio.Future[None], error: RequestError | None) -> None:
     """Resolve a caller's future, unless it was cancelled."""
     if done.done():
         return

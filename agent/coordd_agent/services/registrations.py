@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -45,7 +45,6 @@ MAX_SERVICES = limits.AGENT_SERVICES.size
 MAX_CHECKS = limits.AGENT_CHECKS.size
 _MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
 HEALTHCHECK_NAME = "HEALTHCHECK of the container"
-_T = TypeVar("_T")
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -533,7 +532,7 @@ def _is_from_container(check: LocalCheck, service: LocalService) -> bool:
     return check.spec.id in service.container_checks or check.spec.name == HEALTHCHECK_NAME
 
 
-def _same_object(before: _T | None, now: _T) -> _T:
+def _same_object[T](before: T | None, now: T) -> T:
     return before if before is not None and before == now else now
 
 

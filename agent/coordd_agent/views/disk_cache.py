@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -40,7 +40,6 @@ from coordd_agent.views.table import is_empty
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 FILE, STAMP_FILE = "last-known.json", "last-known-ages.json"
 MAX_BYTES = 4 * 1024 * 1024
@@ -78,7 +77,7 @@ class _Facts(NamedTuple):
     rules: dict[str, TokenRules]
     has_datacenters: bool | None = None
 
-    def may_revoke(self, before: "_Facts") -> bool:
+    def may_revoke(self, before: _Facts) -> bool:
         """Return whether `before` may allow something that is now denied."""
         if before.enabled is False:
             return self.enabled is True
@@ -284,7 +283,7 @@ def _grants(views: Iterable[CachedView]) -> dict[AnyQuery, object]:
     return {view.query: grant for view in views if (grant := _grant(view)) is not None}
 
 
-def _read(path: Path, kind: type[_T]) -> _T | None:
+def _read[T](path: Path, kind: type[T]) -> T | None:
     try:
         content = read_small(path)
         return msgspec.json.decode(content, type=kind) if content else None

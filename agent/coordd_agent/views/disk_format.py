@@ -48,7 +48,7 @@ class Moment(msgspec.Struct, frozen=True):
     """Identifies the boot, or "" if it is unknown."""
     clock: float = 0.0
 
-    def seconds_since(self, earlier: "Moment") -> float:
+    def seconds_since(self, earlier: Moment) -> float:
         if self.boot and self.boot == earlier.boot and self.clock >= earlier.clock:
             return self.clock - earlier.clock
         return self.wall - earlier.wall if self.wall >= earlier.wall else UNKNOWN_AGE_S
@@ -60,7 +60,7 @@ class Ages(msgspec.Struct, frozen=True):
     """One for each of `Content.views`, and then of `Content.more_views`."""
 
     @classmethod
-    def of(cls, times: Iterable[float], now: Moment) -> "Ages":
+    def of(cls, times: Iterable[float], now: Moment) -> Ages:
         """Convert each view's `current_at`, rounding its age up."""
         clock = now.clock
         return cls(now, tuple([math.ceil((clock - at) * 1000) if at < clock else 0 for at in times]))
@@ -171,7 +171,7 @@ def decode_views(content: Content, stamp: Stamp | None, now: Moment) -> Iterator
     for raw, age_ms in zip(encoded, ages.ages_ms, strict=False):
         try:
             saved = _view_decoder.decode(raw)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             continue
         query, value = _from_saved(saved)
         current_at = now.clock - min(elapsed_s + age_ms / 1000, _MAX_AGE_S)

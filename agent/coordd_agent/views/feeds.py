@@ -83,7 +83,7 @@ class KeyRange(NamedTuple):
     end: str | None
 
     @classmethod
-    def of_prefix(cls, prefix: str) -> "KeyRange":
+    def of_prefix(cls, prefix: str) -> KeyRange:
         return cls(prefix, prefix_end(prefix))
 
     def to_bytes(self) -> ByteRange:
@@ -115,7 +115,7 @@ class Refusals:
 
 
 class Feed:
-    def __init__(self, owner: "Feeds", cluster: StreamClient, token: str, keys: KeyRange, previous: bool) -> None:
+    def __init__(self, owner: Feeds, cluster: StreamClient, token: str, keys: KeyRange, previous: bool) -> None:
         self.token, self.keys, self.previous = token, keys, previous
         self.bounds = keys.to_bytes()
         self.state: KeyDelta | None = None

@@ -7,7 +7,6 @@ caller shuffles them, or sorts them by distance if the query has a `near`.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from coordd.messages.coordinate import Coordinate, Coordinates, ListCoordinates
 from coordd.messages.durations import parse_duration
@@ -15,8 +14,6 @@ from coordd.messages.prepared_query import PreparedQuery, PreparedQueryInfo
 from coordd.messages.query import ServiceHealth
 from coordd_agent.settings import MAX_TTL_S
 from coordd_agent.views.remote import WAIT_S, RemoteQuery, RemoteSelection
-
-_T = TypeVar("_T")
 
 _SAME_AGE_S = WAIT_S + 5.0
 """Remote views are confirmed every `WAIT_S`, so their ages can differ this much after the same failure."""
@@ -61,7 +58,7 @@ def failover_order(query: PreparedQuery, joined: Sequence[str]) -> list[str]:
     return list(dict.fromkeys([*joined[: max(0, query.nearest_datacenters)], *named]))
 
 
-def least_outdated(results: Sequence[tuple[float, _T]]) -> _T:
+def least_outdated[T](results: Sequence[tuple[float, T]]) -> T:
     """Return the first of the most recent failover results. Each is paired with its age in seconds."""
     max_age_s = min(age_s for age_s, _ in results) + _SAME_AGE_S
     return next(result for age_s, result in results if age_s <= max_age_s)

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import msgspec
 
@@ -25,8 +25,6 @@ from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.datacenter import Datacenters, DatacentersRequest
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
 from coordd_agent.cluster_client import ClusterClient
-
-T = TypeVar("T")
 
 
 class RemoteQuery(msgspec.Struct, frozen=True):
@@ -108,7 +106,7 @@ class Remote:
     def connected(self) -> frozenset[str]:
         return self._cluster.connected
 
-    async def ask(self, ask: ClientRequest[T]) -> T:
+    async def ask[T](self, ask: ClientRequest[T]) -> T:
         service = prepared = ""
         if self._by_own_token:
             match ask.body:

@@ -48,7 +48,7 @@ class Replica:
     """All keys with one prefix. Its content is valid only when `sync` has just
     succeeded, and `is_ready` still holds."""
 
-    def __init__(self, owner: "Replicas", feed: Feed, prefix: str) -> None:
+    def __init__(self, owner: Replicas, feed: Feed, prefix: str) -> None:
         self.feed, self.prefix = feed, prefix
         self.first = prefix.encode()
         self.end = behind(self.first)

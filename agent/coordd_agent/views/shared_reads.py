@@ -58,9 +58,9 @@ class _Kind(msgspec.Struct):
     """The reads with one key."""
 
     key: _Key
-    next: "_SharedRead | None" = None
+    next: _SharedRead | None = None
     """The read that is not sent yet."""
-    sent: "_SharedRead | None" = None
+    sent: _SharedRead | None = None
     """The last read that was sent, until it is answered."""
     in_flight: int = 0
 

@@ -127,7 +127,7 @@ class _Key(NamedTuple):
     is_polled: bool = False
 
     @classmethod
-    def to_keep(cls, query: AnyQuery, token: str) -> "_Key":
+    def to_keep(cls, query: AnyQuery, token: str) -> _Key:
         """Return the key of a view that is kept for long. Coordinates change all the time, but only a little."""
         return cls(query, token, is_polled=isinstance(query, ListCoordinates))
 
@@ -177,9 +177,9 @@ class SharedView:
     borrowers: int = 0
     borrowed_bytes: int = 0
     """The size of the result when it was last borrowed, or 0 without borrowers."""
-    waiters: dict["asyncio.Future[None]", None] = field(default_factory=dict)
-    pins: list[Callable[["SharedView"], None]] = field(default_factory=list)
-    task: "asyncio.Task[None] | None" = None
+    waiters: dict[asyncio.Future[None], None] = field(default_factory=dict)
+    pins: list[Callable[[SharedView], None]] = field(default_factory=list)
+    task: asyncio.Task[None] | None = None
     is_kept: bool = False
     """Whether it has answered `latest`."""
     unused_at: float = 0.0

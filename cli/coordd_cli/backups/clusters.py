@@ -22,7 +22,7 @@ class Origin(NamedTuple):
     """Empty if it is not known."""
     name: str
 
-    def may_be(self, other: "Origin") -> bool:
+    def may_be(self, other: Origin) -> bool:
         if self.id and other.id:
             return self.id == other.id
         return self.name == other.name or not (self.name and other.name)
@@ -36,7 +36,7 @@ def cluster_of(backup: Path) -> Origin | None:
     try:
         with backup.open("rb") as file:
             meta = read_meta(file)
-    except (InvalidError, OSError):
+    except InvalidError, OSError:
         return None
     return Origin(meta.cluster_id or cluster_in(log_of(backup)), meta.cluster)
 
@@ -53,7 +53,7 @@ def group_in(backup: Path, group: str) -> Meta | None:
     try:
         with backup.open("rb") as file:
             return meta_of(file, group)
-    except (InvalidError, NotFoundError, OSError):
+    except InvalidError, NotFoundError, OSError:
         return None
 
 

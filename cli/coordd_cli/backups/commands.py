@@ -231,13 +231,13 @@ def restore(
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
 
 
-def _describe(backup: "Backup") -> str:
+def _describe(backup: Backup) -> str:
     meta = backup.first.meta
     keys = sum(archive.meta.rows.get("kv", 0) for archive in (backup.first, *backup.groups.values()))
     return f"the backup of {meta.cluster or 'a cluster'} from {_utc(meta.time)} (keys: {keys})"
 
 
-def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool) -> None:
+def _restore_keys(call: Call, backup: Backup, prefix: str, *, dry_run: bool) -> None:
     from coordd.backups.archive_file import ArchivedKeyWithTtl
     from coordd_cli.backups.prefix import compare, put_back
     from coordd_cli.keys import expiring_keys
@@ -327,9 +327,7 @@ def show(
     print_value(value)
 
 
-def _opened(
-    call: Call, file: str, at: str | None = None, cluster: str | None = None
-) -> "AbstractContextManager[Backup]":
+def _opened(call: Call, file: str, at: str | None = None, cluster: str | None = None) -> AbstractContextManager[Backup]:
     from coordd_cli.backups.files import of_cluster, opened, opened_stdin
 
     if at:
@@ -355,7 +353,7 @@ def _partial_message(file: str, groups: list[str]) -> str:
     return f"{_name(file)} is a partial backup: it lacks the keys of group {', '.join(groups)}"
 
 
-def _moment(text: str) -> "Moment":
+def _moment(text: str) -> Moment:
     from coordd_cli.backups.moments import parse_moment
 
     return parse_moment(text, datetime.now)
@@ -365,7 +363,7 @@ def _utc(nanoseconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(nanoseconds / 1e9))
 
 
-def _facts(file: Path, meta: "Meta") -> dict[str, object]:
+def _facts(file: Path, meta: Meta) -> dict[str, object]:
     return {
         "file": str(file),
         "cluster": meta.cluster,

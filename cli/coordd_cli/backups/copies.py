@@ -57,7 +57,7 @@ def copy_backups(call: Call, directory: Path, remote: str) -> None:
         for backup in reversed(backups[:-1]):
             try:
                 uploader.copy(backup, is_recent=backup == backups[-2])
-            except (CoorddError, FileNotFoundError):
+            except CoorddError, FileNotFoundError:
                 if exists(backup):  # otherwise `backup save --keep` has just removed it
                     raise
         _record_once(call, backups[-1])

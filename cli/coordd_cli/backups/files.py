@@ -339,7 +339,7 @@ def _is_partial(backup: Path) -> bool:
     try:
         with backup.open("rb") as file:
             return bool(missing_groups(read_meta(file)))
-    except (InvalidError, OSError):
+    except InvalidError, OSError:
         return False
 
 

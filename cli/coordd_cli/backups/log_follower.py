@@ -87,7 +87,7 @@ class LogFollower:
             piece = client.ask(archives.log_request(log.index, log.term, client.timeout))
         except (NotFoundError, ConflictError) as error:
             return self._skip(str(error))
-        except (DeniedError, InvalidError):
+        except DeniedError, InvalidError:
             raise
         except CoorddError as error:
             return self._wait(f"the log can't be followed for now: {error}")
@@ -116,7 +116,7 @@ class LogFollower:
         while True:
             try:
                 return fetch_origin(self._link)
-            except (DeniedError, InvalidError):
+            except DeniedError, InvalidError:
                 raise
             except CoorddError as error:
                 if self._group or not any(exists(log_of(backup)) for backup in kept_in(self._directory)):
@@ -226,7 +226,7 @@ def _start(backup: Path, cluster: str, group: str) -> Start | None:
     try:
         with backup.open("rb") as file:
             meta = meta_of(file, group)
-    except (InvalidError, FileNotFoundError, PermissionError):
+    except InvalidError, FileNotFoundError, PermissionError:
         return None
     return Start(meta.index, meta.term, cluster) if meta.others else None
 
@@ -279,7 +279,7 @@ class Followers:
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()
             self._begin_all([group for cluster_id, group in wanted.items() if cluster_id not in self._groups])
-        except (DeniedError, InvalidError):
+        except DeniedError, InvalidError:
             raise
         except CoorddError as error:
             if str(error) != self._trouble:
@@ -295,7 +295,7 @@ class Followers:
         for group in groups:
             try:
                 self._begin(group)
-            except (DeniedError, InvalidError):
+            except DeniedError, InvalidError:
                 raise
             except CoorddError as error:
                 errors.append(error)

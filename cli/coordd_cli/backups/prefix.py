@@ -106,7 +106,7 @@ def put_back(link: Link, changes: Iterable[KeyDifference]) -> int:
         for batch in progress.counted(plan.split_into_transactions(writes)):
             try:
                 commit(link, batch)
-            except (ConflictError, DeniedError, HistoryOffError, InvalidError):
+            except ConflictError, DeniedError, HistoryOffError, InvalidError:
                 refused += [cast(KvPut, write.step().change) for write in batch]
     if refused:
         write_keys(link, refused, written_before=len(writes) - len(refused))

@@ -46,7 +46,7 @@ _Report: TypeAlias = dict[str, list[dict[str, Any]]]
 class _Files(NamedTuple):
     """The conversion of this host's files, which has written nothing yet."""
 
-    leaving: list["Risk"]
+    leaving: list[Risk]
     lost_protections: tuple[str, ...]
     write: Callable[[bool], _Report]
     """Writes the files, unless its argument asks for a dry run."""
@@ -129,7 +129,7 @@ def consul(
         raise ConflictError(listed(outcome, refusals))
 
 
-def _known_losses(files: _Files | None, old: "OldState | None") -> dict[str, list[str]]:
+def _known_losses(files: _Files | None, old: OldState | None) -> dict[str, list[str]]:
     """Return the losses that show without the new cluster, by their kind in `_LOSSES`."""
     from coordd_cli.consul.settings import KEY_LIST_POLICY
 
@@ -168,7 +168,7 @@ def _existing(file: Path) -> dict[str, Any] | None:
         return None
 
 
-def _state_warnings(old: "OldState", agent: dict[str, Any] | None) -> Iterator[str]:
+def _state_warnings(old: OldState, agent: dict[str, Any] | None) -> Iterator[str]:
     from coordd_cli.consul.losses import possible_losses
 
     yield from possible_losses(old)
@@ -178,7 +178,7 @@ def _state_warnings(old: "OldState", agent: dict[str, Any] | None) -> Iterator[s
         yield from _datacenter_warning(old, agent)
 
 
-def _datacenter_warning(old: "OldState", agent: dict[str, Any]) -> Iterator[str]:
+def _datacenter_warning(old: OldState, agent: dict[str, Any]) -> Iterator[str]:
     dns = agent.get("dns")
     datacenter = str(dns.get("datacenter", "dc1") if isinstance(dns, dict) else "dc1")
     if old.datacenter and old.datacenter.lower() != datacenter.lower():
@@ -191,7 +191,7 @@ def _datacenter_warning(old: "OldState", agent: dict[str, Any]) -> Iterator[str]
 _ALL_SOURCES = "pass every path that `systemctl cat consul` shows, and a file with its flags, such as -datacenter"
 
 
-def _read_state(call: Call, source: str, secret: str) -> "OldState":
+def _read_state(call: Call, source: str, secret: str) -> OldState:
     from coordd_cli.consul.nomad import with_nomad_policy
     from coordd_cli.consul.snapshot_file import from_file
     from coordd_cli.consul.source_permissions import OldPermissions, with_acl_of_servers
@@ -240,7 +240,7 @@ def _secret_of_file_variable(call: Call | None) -> str:
         raise UsageError(f"{error}; if Consul needs no token, unset {variable}") from error
 
 
-def _import_state(call: Call, old: "OldState", secret: str, out: Path, *, dry_run: bool) -> _Report:
+def _import_state(call: Call, old: OldState, secret: str, out: Path, *, dry_run: bool) -> _Report:
     from coordd_cli.consul.dropped_fields import dropped_fields
     from coordd_cli.consul.losses import Loss, held_keys, not_imported
     from coordd_cli.consul.transfer import target, transfer
@@ -277,7 +277,7 @@ def _known_encoding(name: str) -> str:
 
 
 def _convert_files(
-    call: Call, places: list[Path], out: Path, address: str, encoding: str, old: "OldState | None", dry_run: bool
+    call: Call, places: list[Path], out: Path, address: str, encoding: str, old: OldState | None, dry_run: bool
 ) -> _Files:
     from coordd.transport.security import generate, load_key_file
     from coordd_cli.consul.config_files import read_directories
@@ -329,8 +329,8 @@ def _convert_files(
 
 
 def _findings(
-    config: "ConsulConfig", converted: "Converted", out: Path, old: "OldState | None"
-) -> tuple[list["Risk"], list[str]]:
+    config: ConsulConfig, converted: Converted, out: Path, old: OldState | None
+) -> tuple[list[Risk], list[str]]:
     """Return the services that would leave DNS with the new files, and the warnings."""
     from coordd_cli.consul.output_files import new_files
     from coordd_cli.consul.risks import Risk, overridden_tags, risks, script_warnings, validated
@@ -351,7 +351,7 @@ def _findings(
     return leaving, warnings
 
 
-def _with_a_server(converted: "Converted") -> "Converted":
+def _with_a_server(converted: Converted) -> Converted:
     """Add a placeholder for a client's dry run, because the validation stops at an empty list of servers."""
     from coordd.transport.security import generate
 
@@ -365,7 +365,7 @@ def _has_literal_deletions(agent_file: Path) -> bool:
     return isinstance(http, dict) and "literal_deletions" in http
 
 
-def _lost_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator[str]:
+def _lost_checks(old: OldState, node: str, config: ConsulConfig) -> Iterator[str]:
     from coordd_cli.consul.losses import is_maintenance
 
     defined = {check for definitions in config.definitions for check in definitions.check_ids()}
@@ -381,7 +381,7 @@ def _lost_checks(old: "OldState", node: str, config: "ConsulConfig") -> Iterator
             )
 
 
-def _written_remarks(converted: "Converted", out: Path) -> list["Remark"]:
+def _written_remarks(converted: Converted, out: Path) -> list[Remark]:
     """Return the remarks, corrected for the files that exist and are therefore left alone."""
     from coordd_cli.consul.conversion import against_existing
 
@@ -393,7 +393,7 @@ def _written_remarks(converted: "Converted", out: Path) -> list["Remark"]:
     return remarks
 
 
-def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens | None":
+def _permissions(converted: Converted, old: OldState | None) -> AgentTokens | None:
     from coordd_cli.consul.risks import AgentTokens
     from coordd_cli.consul.source_permissions import OldPermissions
 
@@ -404,7 +404,7 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
     return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
-def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
+def _convert(call: Call, config: ConsulConfig, address: str, public_key: str) -> Converted:
     from coordd_cli.consul.conversion import convert
     from coordd_cli.consul.this_host import this_host
 
@@ -415,7 +415,7 @@ def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) 
         raise UsageError(f"this host's own address is not known: {error}") from error
 
 
-def _write_key(path: Path, pair: "KeyPair") -> None:
+def _write_key(path: Path, pair: KeyPair) -> None:
     from coordd.transport.security import write_key_file
     from coordd_cli.consul.output_files import give_to_service
 

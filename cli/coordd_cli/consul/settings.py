@@ -70,7 +70,7 @@ def _number(value: Any) -> int:
     """Convert an integer, which may be given as a string. Raises: ValueError."""
     try:
         return int(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise ValueError(f"{value} is not an integer") from None
 
 

@@ -70,7 +70,7 @@ def _from_archive(path: Path, file: IO[bytes]) -> OldState:
     return state
 
 
-def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
+def _decode_state(path: Path, decoder: _Decoder) -> OldState:
     state, nodes = OldState(), dict[str, Document]()
     try:
         for kind, record in decoder.records():

@@ -177,7 +177,7 @@ class ConsulApi:
         try:
             if status == http.client.OK:
                 return json.loads(content)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             text = "no JSON"
         hint = "" if status == http.client.INTERNAL_SERVER_ERROR else ": is it Consul?"  # 500 in an outage
         raise TransportError(f"{self._address}/v1/{path} answered {status} {text}{hint}")

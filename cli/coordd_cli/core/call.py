@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, TypeAlias
 
 import typer
 
@@ -42,7 +42,6 @@ from coordd_cli.core.settings import (
 if TYPE_CHECKING:
     from coordd_cli.core.connect import Link
 
-P = ParamSpec("P")
 
 AGENT: TypeAlias = Annotated[Path | None, typer.Option("--agent", help="Socket of the local agent.")]
 SERVERS: TypeAlias = Annotated[
@@ -138,11 +137,11 @@ class Call:
             self.settings = self.resolved.settings
 
     @property
-    def link(self) -> "Link":
+    def link(self) -> Link:
         return self._opened(lasting=False)
 
     @property
-    def lasting_link(self) -> "Link":
+    def lasting_link(self) -> Link:
         """Return the connection for a long-running command, which waits if the agent is
         unavailable. Block while the choice of that connection is provisional."""
         while (link := self.provisional_link).is_provisional:
@@ -153,11 +152,11 @@ class Call:
         return link
 
     @property
-    def provisional_link(self) -> "Link":
+    def provisional_link(self) -> Link:
         """Like `lasting_link`, but never block. The caller must replace a link that `is_provisional`."""
         return self._opened(lasting=True)
 
-    def _opened(self, *, lasting: bool) -> "Link":
+    def _opened(self, *, lasting: bool) -> Link:
         if self._link is None:
             from coordd_cli.core.connect import Link
 
@@ -242,7 +241,7 @@ def remember_options(context: typer.Context, given: dict[str, Any]) -> None:
     context.obj = {**(context.obj or {}), **{key: value for key, value in given.items() if value not in (None, [])}}
 
 
-def command(function: Callable[Concatenate[Call, P], None]) -> Callable[..., None]:
+def command[**P](function: Callable[Concatenate[Call, P], None]) -> Callable[..., None]:
     """Turn a function into a command for typer. Its own options hide shared ones of that name."""
     shared = SHARED.keys() - inspect.signature(function).parameters.keys()
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 
-def start(arguments: Sequence[str], **options: Any) -> "subprocess.Popen[bytes]":
+def start(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a program with the options of `Popen`. Like execvp(3), pass a script without a #! line to
     the shell. Raises: OSError."""
     try:

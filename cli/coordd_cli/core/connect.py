@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from coordd.client import request_types
 from coordd.client.protocol.routing import NO_SNAPSHOT
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from coordd.client import Client
     from coordd.client.http_client import HttpClient, Tls
 
-T = TypeVar("T")
 
 TOO_OLD = Info({"version": "before 0.9"})
 _MAX_IN_FLIGHT = 64
@@ -85,7 +84,7 @@ class Link:
         """Return whether the agent's socket accepts connections, or belongs to another user."""
         return isinstance(_socket_fault(_agent_socket(self._resolved)), PermissionError | None)
 
-    def to_group(self, group: GroupInfo) -> "Link":
+    def to_group(self, group: GroupInfo) -> Link:
         """Return a connection to the servers of a group. The caller closes it."""
         servers = [f"{server.address}@{server.public_key}" for server in group.servers]
         return Link(self._resolved.with_servers(servers, f"group {group.name}"))
@@ -95,7 +94,7 @@ class Link:
         if self._local is not None:
             self._local.close()
 
-    def read(self, query: Query, kind: type[T], consistency: str = "") -> T:
+    def read[T](self, query: Query, kind: type[T], consistency: str = "") -> T:
         """Read from the cluster. `consistency` replaces the one in the settings."""
         chosen = cast(Consistency, consistency or self._resolved.settings.consistency)
         return self._value_of(self.client.read(query, consistency=chosen), kind)
@@ -125,11 +124,11 @@ class Link:
         if not any(authorizer.allows(resource, name, "read") for resource in resources):
             raise DeniedError(f"the token lacks {resources[0]}:read on {name!r}, so results are filtered by ACLs")
 
-    def _value_of(self, result: ReadResult, kind: type[T]) -> T:
+    def _value_of[T](self, result: ReadResult, kind: type[T]) -> T:
         self.filtered = self.filtered or result.filtered
         return request_types.expect(result.value, kind)
 
-    def write(self, command: Command, kind: type[T], *, numbered: bool = True) -> T:
+    def write[T](self, command: Command, kind: type[T], *, numbered: bool = True) -> T:
         try:
             return request_types.expect(self.client.ask(request_types.write(command, numbered=numbered)), kind)
         except InvalidError as error:
@@ -149,7 +148,7 @@ class Link:
                 except (ConflictError, DeniedError, HistoryOffError, InvalidError) as error:
                     yield error
 
-    def request(self, body: Body, kind: type[T], timeout: float | None = None) -> T:
+    def request[T](self, body: Body, kind: type[T], timeout: float | None = None) -> T:
         request, omits_login = request_types.request(body, timeout), self._omits_login(body)
         try:
             return request_types.expect(self.client.ask(replace(request, token="") if omits_login else request), kind)
@@ -163,7 +162,7 @@ class Link:
         is_socket = not (self._resolved.direct or self._resolved.over_http)
         return is_socket and self._resolved.uses_saved_login and isinstance(body, LocalBody | InfoRequest)
 
-    def local(self, body: LocalBody, kind: type[T], timeout: float | None = None) -> T:
+    def local[T](self, body: LocalBody, kind: type[T], timeout: float | None = None) -> T:
         """Ask the agent about its own host. Raises: ConfigError if an option or a variable names servers, or if
         a file does and the agent's socket can't be used."""
         if self._resolved.direct and not self._resolved.over_http:
@@ -183,13 +182,13 @@ class Link:
         # The library passes on any body, though its types allow only those that servers understand.
         return self.request(cast(Body, body), kind, timeout)
 
-    def local_read(self, body: LocalBody, kind: type[T]) -> T:
+    def local_read[T](self, body: LocalBody, kind: type[T]) -> T:
         return self._value_of(self.local(body, ReadResult), kind)
 
     def local_services(self) -> list[RegisteredService]:
         return list(self.local_read(ListLocalServices(with_owners=True), Registered).services)
 
-    def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> "Client":
+    def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> Client:
         addresses = [(server.client_address, server.public_key) for server in servers]
         return _zeromq_client(addresses, timeout=timeout, **self._resolved.token_arguments())
 
@@ -199,7 +198,7 @@ class Link:
             with self._direct([server], self._resolved.settings.timeout_s) as direct:
                 direct.ask(request_types.request(body, None, server.client_address))
 
-    def ask_server(self, server: ServerInfo, body: Body, kind: type[T]) -> T:
+    def ask_server[T](self, server: ServerInfo, body: Body, kind: type[T]) -> T:
         """Send a request to one server, bypassing the agent, with a short timeout."""
         with self._direct([server], SERVER_TIMEOUT_S) as direct:
             return request_types.expect(direct.ask(request_types.request(body, None, server.client_address)), kind)
@@ -246,7 +245,7 @@ def version_of(server: ServerInfo, answers: Mapping[str, Info]) -> str:
     return str(answers[server.public_key].figures.get("version", "")) if server.public_key in answers else ""
 
 
-def tls_of(given: CliSettings) -> "Tls":
+def tls_of(given: CliSettings) -> Tls:
     from coordd.client.http_client import Tls
 
     return Tls(
@@ -259,7 +258,7 @@ def tls_of(given: CliSettings) -> "Tls":
     )
 
 
-def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> "Client | HttpClient":
+def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> Client | HttpClient:
     resolved.require_one_token()
     resolved.require_default_tenant()
     settings = resolved.settings
@@ -277,7 +276,7 @@ def _client(resolved: Resolved, *, retries_rate_limited: bool = False) -> "Clien
     return _zeromq_client(agent=f"ipc://{_agent_socket(resolved)}", name="coordctl", **shared)
 
 
-def _answer(future: "Future[Info]") -> Info | None:
+def _answer(future: Future[Info]) -> Info | None:
     try:
         return future.result()
     except DeniedError:
@@ -334,7 +333,7 @@ def _ignored_home() -> str:
     return ""
 
 
-def _zeromq_client(*arguments: Any, **options: Any) -> "Client":
+def _zeromq_client(*arguments: Any, **options: Any) -> Client:
     from coordd.client import Client  # a command over HTTP does not need ZeroMQ
 
     return Client(*arguments, **options)

@@ -6,7 +6,7 @@ command has read anyway. `optional_read` fetches the rest, and never fails the c
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from coordd.errors import CoorddError
 from coordd.messages import drain
@@ -22,8 +22,6 @@ from coordd.types import server_name
 from coordd_cli.core.call import Call
 from coordd_cli.core.render import shortened
 
-T = TypeVar("T")
-
 MAX_EXPLAINED = 10
 """Maximum number of checks or services that one command explains."""
 READ_TIMEOUT_S = 0.5
@@ -35,7 +33,7 @@ def explain(call: Call, notes: Iterable[str]) -> None:
             call.render.note(note)
 
 
-def optional_read(
+def optional_read[T](
     call: Call, query: Query, kind: type[T], *, even_for_json: bool = False, unfiltered: bool = False
 ) -> T | None:
     """Read data that only an explanation needs. Return None after an error or a short timeout, and with

@@ -45,7 +45,7 @@ def require_writable(path: Path) -> None:
     """Raise ConfigError if `replace_file` would fail, as far as permissions tell."""
     try:
         path.stat()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         pass
     except OSError as error:
         raise ConfigError(f"{path} can't be written: {error.strerror}") from error

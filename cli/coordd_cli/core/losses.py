@@ -4,7 +4,6 @@ import json
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from coordd.client import request_types
 from coordd.errors import CoorddError, TimedOutError
@@ -13,8 +12,6 @@ from coordd.messages.keyspace import HistoryInfo, SetHistory
 from coordd.messages.query import KvGet, KvPairs, ListPolicies, ListTokens, Policies, PolicyInfo, Query, Tokens
 from coordd.processes.advice import command_line, shell_command
 from coordd_cli.core.call import Call
-
-T = TypeVar("T")
 
 MAX_KEYS = 3
 """A write of more keys does not read their flags and TTLs first, because each key costs a request."""
@@ -30,7 +27,7 @@ class OptionalReader:
         self._client = call.link.client
         self._deadline = time.monotonic() + min(READ_TIMEOUT_S, call.settings.timeout_s)
 
-    def read(self, query: Query, kind: type[T]) -> T:
+    def read[T](self, query: Query, kind: type[T]) -> T:
         """Run a query. Raises: CoorddError, which the caller must suppress."""
         if (remaining := self._deadline - time.monotonic()) <= 0:
             raise TimedOutError("deadline exceeded")

@@ -14,9 +14,6 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _REDRAW_S = 0.1
 _DEFAULT_COLUMNS = 80
@@ -50,7 +47,7 @@ def update(label: str, amount: str = "") -> None:
         _draw(f"{label}: {amount}" if amount else label)
 
 
-def counted(items: Collection[T]) -> Iterator[T]:
+def counted[T](items: Collection[T]) -> Iterator[T]:
     """Yield the items, and show in the current phase how many are done."""
     for done, item in enumerate(items):
         update(_line.label, f"{done:,} of {len(items):,}")

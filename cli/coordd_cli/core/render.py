@@ -216,7 +216,7 @@ class Renderer:
         coloured = at_terminal and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
         for number, row in enumerate(shown):
             style = _BOLD if head and number == 0 else ""
-            cells = [*map(_wrapped, row[:-1], widths), _wrapped(row[-1], widths[-1], keep_commands=True)]
+            cells = [*map(_wrapped, row[:-1], widths, strict=False), _wrapped(row[-1], widths[-1], keep_commands=True)]
             for line in zip_longest(*cells, fillvalue=""):
                 print_styled(_joined(line, widths, style) if coloured else _joined(line, widths))
 

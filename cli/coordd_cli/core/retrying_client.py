@@ -4,14 +4,10 @@ Most commands send several requests, some only for a warning. Without retries, t
 could use up the limit, and the write would fail or stop partway.
 """
 
-from typing import TypeVar
-
 from coordd.client._sync.following import RATE_LIMIT_WAIT_S, retry_rate_limited
 from coordd.client.http_client import HttpClient
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
-
-T = TypeVar("T")
 
 
 class RetryingHttpClient(HttpClient):
@@ -19,7 +15,7 @@ class RetryingHttpClient(HttpClient):
 
     _succeeded_at = 0.0
 
-    def ask(self, ask: ClientRequest[T]) -> T:
+    def ask[T](self, ask: ClientRequest[T]) -> T:
         """Send a request. Raises: RateLimitedError once no request of this client has succeeded for
         the timeout, so that concurrent writes don't time out behind each other."""
         max_wait = max(self.timeout, RATE_LIMIT_WAIT_S) if ask.timeout is None else ask.timeout

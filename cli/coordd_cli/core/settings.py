@@ -85,7 +85,7 @@ class Server:
     public_key: str
 
     @classmethod
-    def parse(cls, text: str) -> "Server":
+    def parse(cls, text: str) -> Server:
         address, _, key = text.partition("@")  # the first one: a key may contain the sign
         return cls(address, key)
 
@@ -144,7 +144,7 @@ class Resolved:
     Settings left at their default are absent."""
     ranks: Mapping[str, int]
     """The precedence of each setting's source. The lowest number wins."""
-    _token_files: "dict[Path, TokenRotation]" = field(default_factory=dict, compare=False, repr=False)
+    _token_files: dict[Path, TokenRotation] = field(default_factory=dict, compare=False, repr=False)
     """The open token file. Copies share it, so a new connection has the last token even if the file is
     being replaced."""
     is_login: bool = False
@@ -167,12 +167,12 @@ class Resolved:
         transport."""
         return bool(self.settings.http) and self._rank("http") < min(self._rank("agent"), self._rank("servers"))
 
-    def with_http(self, address: str) -> "Resolved":
+    def with_http(self, address: str) -> Resolved:
         """Return the same settings, but ask the agent at this HTTP address. For settings that name
         neither an agent nor servers."""
         return replace(self, settings=replace(self.settings, http=address), ranks={**self.ranks, "http": 0})
 
-    def with_servers(self, servers: Iterable[str], name: str) -> "Resolved":
+    def with_servers(self, servers: Iterable[str], name: str) -> Resolved:
         """Return a copy of the settings that uses these servers. Errors cite `name` as their
         source."""
         settings = replace(self.settings, servers=tuple(servers), datacenter="")
@@ -180,13 +180,13 @@ class Resolved:
             self, settings=settings, ranks={**self.ranks, "servers": -1}, sources={**self.sources, "servers": name}
         )
 
-    def with_login(self, file: Path) -> "Resolved":
+    def with_login(self, file: Path) -> Resolved:
         """Return the settings with a saved login as their token file."""
         sources, ranks = {**self.sources, "token_file": "saved login"}, {**self.ranks, "token_file": _LOGIN_RANK}
         settings = replace(self.settings, token_file=file)
         return replace(self, settings=settings, sources=sources, ranks=ranks, is_login=True)
 
-    def without_token(self) -> "Resolved":
+    def without_token(self) -> Resolved:
         return replace(self, settings=replace(self.settings, token="", token_file=None))
 
     @property
@@ -209,7 +209,7 @@ class Resolved:
     def is_from_file(self, key: str) -> bool:
         return self._rank(key) in (_USER_RANK, _SYSTEM_RANK)
 
-    def for_local_agent(self) -> "Resolved | None":
+    def for_local_agent(self) -> Resolved | None:
         """Return the settings without their servers, or None unless those come from a file. A token from the
         same file is left out too: the socket needs none, and the agent would store it with each service."""
         if not self.is_from_file("servers"):
@@ -279,7 +279,7 @@ class Resolved:
         rotation.reread_soon()
         return {"token_file": rotation}
 
-    def _token_file(self) -> "TokenRotation | None":
+    def _token_file(self) -> TokenRotation | None:
         if (path := self.token_path) is None:
             return None
         if path not in self._token_files:
@@ -317,7 +317,7 @@ def is_login_file(path: Path) -> bool:
     return any(re.search(r"/coordd/logins/[0-9a-f]{32}\Z", spelling) for spelling in spellings)
 
 
-def _open_login(path: Path) -> "TokenRotation":
+def _open_login(path: Path) -> TokenRotation:
     """Read a saved login. Raises: DamagedLoginError."""
     from coordd.client.token_rotation import open_token_file
 

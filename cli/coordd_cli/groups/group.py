@@ -56,7 +56,7 @@ def list_groups(call: Call) -> None:
 _HERE = "here"
 
 
-def _document(clusters: "Clusters", group: GroupInfo, back: Sequence[MirrorInfo]) -> dict[str, Any]:
+def _document(clusters: Clusters, group: GroupInfo, back: Sequence[MirrorInfo]) -> dict[str, Any]:
     """Return a group's entry in `group list`. `back` holds the root cluster's mirrors."""
     from coordd_cli.groups.moves import describe_progress
 

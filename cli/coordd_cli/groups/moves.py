@@ -12,7 +12,7 @@ interruption.
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from coordd.backoff import RetryPolicy
 from coordd.client import Client, request_types
@@ -41,7 +41,6 @@ from coordd_cli.keys.versions.cluster import known_prefixes
 if TYPE_CHECKING:
     from coordd_cli.core.call import Call
 
-T = TypeVar("T")
 
 STALL_TIMEOUT_S = 60.0
 """How long to wait without progress before timing out."""
@@ -53,7 +52,7 @@ _SILENCE_S = 3.0
 """How long to wait before reporting what the command is waiting for."""
 
 
-def wait(call: "Call", missing: Callable[[], str], stall_timeout_s: float | None = None) -> None:
+def wait(call: Call, missing: Callable[[], str], stall_timeout_s: float | None = None) -> None:
     """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
     long."""
     stall_timeout_s = STALL_TIMEOUT_S if stall_timeout_s is None else stall_timeout_s
@@ -86,17 +85,17 @@ def wait(call: "Call", missing: Callable[[], str], stall_timeout_s: float | None
 class Side:
     """The root cluster, or one of its groups, reached through the root cluster's servers."""
 
-    def __init__(self, call: "Call", name: str, *, first: bool) -> None:
+    def __init__(self, call: Call, name: str, *, first: bool) -> None:
         self.name = name
         self._call = call
         self._first = first
 
-    def ask(self, ask: ClientRequest[T]) -> T:
+    def ask[T](self, ask: ClientRequest[T]) -> T:
         if self._call.settings.datacenter and not self._first:
             return self._ask_directly(ask)
         return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
 
-    def _ask_directly(self, ask: ClientRequest[T]) -> T:
+    def _ask_directly[T](self, ask: ClientRequest[T]) -> T:
         """Connect to the servers of a remote datacenter's group, because a request is forwarded only once."""
         groups = self._call.link.read(ListGroups(), Groups).groups
         servers = [
@@ -107,7 +106,7 @@ class Side:
         with Client(servers, timeout=self._call.settings.timeout_s, **self._call.resolved.token_arguments()) as direct:
             return direct.ask(ask)
 
-    def read(self, query: Query, kind: type[T]) -> T:
+    def read[T](self, query: Query, kind: type[T]) -> T:
         return request_types.expect(self._retrying(request_types.read(query, timeout=_ANSWER_S)).value, kind)
 
     def write(self, command: Command) -> Done:
@@ -131,7 +130,7 @@ class Side:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
         return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
-    def _retrying(self, ask: ClientRequest[T]) -> T:
+    def _retrying[T](self, ask: ClientRequest[T]) -> T:
         deadline = time.monotonic() + STALL_TIMEOUT_S / 2
         retry = RetryPolicy(NoPathError, MovedError)  # a write that meets an intent gets `moved`
         while True:
@@ -144,7 +143,7 @@ class Side:
 
 
 class Clusters:
-    def __init__(self, call: "Call") -> None:
+    def __init__(self, call: Call) -> None:
         """Fetch the groups. Raises: ConflictError if connected to a group instead of the root
         cluster."""
         self._call = call
@@ -263,7 +262,7 @@ class Clusters:
                     pass
 
 
-def _groups(call: "Call") -> Groups:
+def _groups(call: Call) -> Groups:
     """Return the groups and the shard map."""
     ask = request_types.read(ListGroups(), timeout=max(_ANSWER_S, call.settings.timeout_s))
     return request_types.expect(call.link.client.ask(ask).value, Groups)
@@ -277,7 +276,7 @@ class GroupServers(NamedTuple):
     answers: dict[str, Info]
 
 
-def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
+def groups_beside(call: Call, first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
     """Return the servers of all groups, or nothing if no server of the root cluster can report
     them."""
     if not answers:

@@ -77,7 +77,7 @@ def preset() -> str:
     try:
         done = subprocess.run(["systemctl", "--version"], capture_output=True, timeout=60, check=True)
         has_ignore = int(done.stdout.split()[1]) >= _IGNORE_SINCE
-    except (OSError, subprocess.SubprocessError, ValueError, IndexError):
+    except OSError, subprocess.SubprocessError, ValueError, IndexError:
         has_ignore = True  # `ignore` disables no unit in any version
     units = (
         "coordd.service",

@@ -14,19 +14,19 @@ if TYPE_CHECKING:
     from coordd_cli.core.connect import Link
 
 
-def may_read_all(link: "Link", prefix: str, consistency: Consistency = "default") -> bool:
+def may_read_all(link: Link, prefix: str, consistency: Consistency = "default") -> bool:
     """Return whether several rules together cover the prefix, which the flag does not consider."""
     whole = prefix, prefix_end(prefix)
     return next(_authorizer(link, consistency).readable("key", *whole), None) == whole
 
 
-def may_read_some(link: "Link", prefix: str, consistency: Consistency = "default") -> bool:
+def may_read_some(link: Link, prefix: str, consistency: Consistency = "default") -> bool:
     from coordd.client.protocol import visibility
 
     return not visibility.is_hidden(_authorizer(link, consistency), KvList(prefix), Keys(()))
 
 
-def require_some(link: "Link", prefix: str, consistency: Consistency = "default") -> None:
+def require_some(link: Link, prefix: str, consistency: Consistency = "default") -> None:
     """Raise the library's DeniedError if the token may read no key with this prefix."""
     from coordd.client.protocol import visibility
 
@@ -34,7 +34,7 @@ def require_some(link: "Link", prefix: str, consistency: Consistency = "default"
         raise visibility.hidden_error(KvList(prefix))
 
 
-def _authorizer(link: "Link", consistency: Consistency) -> "Authorizer":
+def _authorizer(link: Link, consistency: Consistency) -> Authorizer:
     from coordd.access.authorizer import authorizer_of  # slow to import
 
     return authorizer_of(link.read(ResolveToken(), TokenRules, consistency))

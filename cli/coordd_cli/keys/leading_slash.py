@@ -32,7 +32,7 @@ def stripped(name: str) -> str:
     return name[1:] if name.startswith("/") else ""
 
 
-def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs:
+def read_result(link: Link, key: str, *, with_expiry: bool = False) -> KvPairs:
     """Return the literal key, or else the stripped one. Raises: DeniedError if neither was found and the token may not
     read one of them, because that key may exist."""
     denials = []
@@ -47,7 +47,7 @@ def read_result(link: "Link", key: str, *, with_expiry: bool = False) -> KvPairs
     return KvPairs(())
 
 
-def prefix_to_list(link: "Link", prefix: str, consistency: Consistency) -> str:
+def prefix_to_list(link: Link, prefix: str, consistency: Consistency) -> str:
     """Strip the slash, unless a key begins with the literal prefix. If neither prefix has keys, prefer the one that
     the token may read, so that an empty prefix is not denied."""
     if not prefix.startswith("/") or has_keys(link, prefix, consistency):
@@ -62,7 +62,7 @@ def history_is_stripped(*, exists: bool, is_versioned: bool, stripped_has_change
     return not exists and (not is_versioned or stripped_has_changes())
 
 
-def check_write(link: "Link", name: str, *, is_prefix: bool) -> None:
+def check_write(link: Link, name: str, *, is_prefix: bool) -> None:
     """Raise UsageError if a new key or prefix would begin a top-level directory, or hide the stripped name from reads."""
     if not name.startswith("/") or (name == "/" and not is_prefix) or _exists(link, name, is_prefix=is_prefix):
         return
@@ -72,21 +72,21 @@ def check_write(link: "Link", name: str, *, is_prefix: bool) -> None:
         raise refusal(name, f"only {name[1:]!r} exists")
 
 
-def check_deletion(link: "Link", name: str, *, is_prefix: bool) -> None:
+def check_deletion(link: Link, name: str, *, is_prefix: bool) -> None:
     """Raise UsageError if only the stripped name has anything to delete."""
     other = stripped(name)
     if other.strip("/") and _exists(link, other, is_prefix=is_prefix) and not _exists(link, name, is_prefix=is_prefix):
         raise refusal(name, f"only {other!r} exists")
 
 
-def check_directory(link: "Link", name: str) -> None:
+def check_directory(link: Link, name: str) -> None:
     """Raise UsageError if the name's top-level directory has keys only without the slash."""
     directory = _top_directory(name)
     if name.startswith("/") and has_keys(link, directory[1:]) and not has_keys(link, directory):
         raise refusal(name, f"keys begin with {directory[1:]!r}, and none with {directory!r}")
 
 
-def check_transaction(link: "Link", written: Collection[str], deleted: Collection[str]) -> None:
+def check_transaction(link: Link, written: Collection[str], deleted: Collection[str]) -> None:
     """Check each key, except those that the transaction changes in both spellings. Raises: UsageError."""
     changed = {*written, *deleted}
     doubtful = {key for key in changed if stripped(key) and stripped(key) not in changed}
@@ -101,12 +101,12 @@ def refusal(name: str, reason: str, *, has_option: bool = True) -> UsageError:
     return UsageError(f"nothing was changed: {name!r} has a leading slash, but {reason}; write {name[1:]!r}{option}")
 
 
-def has_keys(link: "Link", prefix: str, consistency: Consistency = "default") -> bool:
+def has_keys(link: Link, prefix: str, consistency: Consistency = "default") -> bool:
     """Return whether the prefix has a key that the token may read. This does not set `link.filtered`."""
     return _probe(link, prefix, consistency)[0]
 
 
-def _probe(link: "Link", prefix: str, consistency: Consistency) -> tuple[bool, bool]:
+def _probe(link: Link, prefix: str, consistency: Consistency) -> tuple[bool, bool]:
     """Return the result of `has_keys`, and whether the list is filtered."""
     cursor = NO_SNAPSHOT
     while True:
@@ -117,7 +117,7 @@ def _probe(link: "Link", prefix: str, consistency: Consistency) -> tuple[bool, b
             return bool(page.keys), result.filtered
 
 
-def _exists(link: "Link", name: str, *, is_prefix: bool) -> bool:
+def _exists(link: Link, name: str, *, is_prefix: bool) -> bool:
     if is_prefix:
         return has_keys(link, name)
     with suppress(DeniedError):

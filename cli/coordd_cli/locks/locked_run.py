@@ -54,7 +54,7 @@ class _CommandKilled(_Interrupted):
 def run_locked(
     call: Call,
     name: str,
-    create: Callable[[float | None], "Lock"],
+    create: Callable[[float | None], Lock],
     arguments: list[str],
     *,
     ttl: float,
@@ -93,7 +93,7 @@ def run_locked(
             raise typer.Exit(128 + interrupt.number) from None
 
 
-def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str, ttl: float) -> int:
+def _run_and_release(call: Call, held: Lock, supervisor: Supervisor, once: str, ttl: float) -> int:
     survivors = why = ""
     try:
         done = done_turns_of(call.link.client, held) if once else ()
@@ -126,14 +126,14 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
     return outcome.status
 
 
-def _mark_done(call: Call, held: "Lock", done: tuple[str, ...], once: str) -> None:
+def _mark_done(call: Call, held: Lock, done: tuple[str, ...], once: str) -> None:
     """Record the run. A signal stops the retries, but not the attempt that is under way."""
     signals: list[int] = []
     with handled(not_ignored(TERMINATING), lambda number, _: signals.append(number)):
         mark_done(call.link.client, held, done, once, stop=lambda: bool(signals))
 
 
-def _release(call: Call, held: "Lock") -> None:
+def _release(call: Call, held: Lock) -> None:
     """Release the lock, retrying for at most the TTL, after which it expires anyway."""
     client = call.link.client
     client.timeout = max(_MIN_RELEASE_S, min(client.timeout, held.left))
@@ -141,7 +141,7 @@ def _release(call: Call, held: "Lock") -> None:
 
 
 @contextlib.contextmanager
-def _explained(call: Call, held: "Lock") -> Iterator[None]:
+def _explained(call: Call, held: Lock) -> Iterator[None]:
     """Report this host's position in the queue, and the lock's holder."""
     over = threading.Event()
 
@@ -161,7 +161,7 @@ def _explained(call: Call, held: "Lock") -> Iterator[None]:
         over.set()
 
 
-def _queue_sentence(call: Call, held: "Lock") -> str:
+def _queue_sentence(call: Call, held: Lock) -> str:
     if not held.is_fenced:
         return f"waiting for lock {held.name!r}; {semaphore_holders_hint(held.name)}"
     for name in held.names:

@@ -32,7 +32,7 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 60.0
 
 
 @contextlib.contextmanager
-def session_watched(client: "Client | HttpClient", held: "Lock", ttl: float) -> Iterator[None]:
+def session_watched(client: Client | HttpClient, held: Lock, ttl: float) -> Iterator[None]:
     """Mark the lock as lost if it is force-released or its session ends during the block. Leaving
     the block does not wait."""
     over = threading.Event()
@@ -46,7 +46,7 @@ def session_watched(client: "Client | HttpClient", held: "Lock", ttl: float) -> 
         over.set()
 
 
-def _watch(client: "Client | HttpClient", held: "Lock", wait: float, over: threading.Event) -> None:
+def _watch(client: Client | HttpClient, held: Lock, wait: float, over: threading.Event) -> None:
     index, delay, backoff = 0, _START_DELAY_S, Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
     query = ListSessionLocks(held.session, background=True)
     while not over.wait(delay):
@@ -74,7 +74,7 @@ def _watch(client: "Client | HttpClient", held: "Lock", wait: float, over: threa
             index = result.index or 1
 
 
-def _has_ended(client: "Client | HttpClient", session: str) -> bool:
+def _has_ended(client: Client | HttpClient, session: str) -> bool:
     """Renew the session, and return whether the servers report it as gone."""
     try:
         return session in (client.ask(request_types.renew_sessions([session])).gone or ())

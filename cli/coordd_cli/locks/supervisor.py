@@ -165,7 +165,7 @@ class Supervisor:
                 self._interrupts.add(number)
             try:
                 os.write(self._to_witness, bytes([number]))
-            except (BlockingIOError, BrokenPipeError):
+            except BlockingIOError, BrokenPipeError:
                 guarded.write_line(self._orders, "signal", int(number))
 
     def _stop_witness(self) -> None:

@@ -439,7 +439,7 @@ def _recover_quorum(call: Call, config: Path, survivors: list[str], *, write: bo
     call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)
 
 
-def _show(call: Call, content: "DirectoryContent", again: str) -> None:
+def _show(call: Call, content: DirectoryContent, again: str) -> None:
     """Print what this server has. `again` is how to type this command on this host."""
     voters = [member.name for member in content.configuration.members if member.voter]
     call.render.record(
@@ -463,7 +463,7 @@ def _show(call: Call, content: "DirectoryContent", again: str) -> None:
     call.render.note(f"Run this on each surviving host. Then: {again} {content.end} …")
 
 
-def _explain(call: Call, decided: "Plan", again: str) -> None:
+def _explain(call: Call, decided: Plan, again: str) -> None:
     if call.render.json:
         call.render.record(as_object(decided))
         return

@@ -38,5 +38,5 @@ def unmonitored_notes(call: Call, checks: Iterable[CheckInfo]) -> list[str]:
 def _definition(info: CheckInfo) -> object:
     try:
         return json.loads(info.definition) if info.definition else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -39,7 +39,7 @@ SkipScripts = Annotated[
 ]
 
 
-def _preparing(call: Call, dry_run: bool, accept_loss: list[str] | None, skip_scripts: bool) -> "Run":
+def _preparing(call: Call, dry_run: bool, accept_loss: list[str] | None, skip_scripts: bool) -> Run:
     from coordd_cli.setup.run import Run
 
     if accept_loss:

@@ -217,7 +217,7 @@ def _copy(job: _Import, old: OldState, consul_index: int) -> None:
 def _await_no_quorum(job: _Import) -> None:
     try:
         job.run.wait(FOR_PEOPLE_S, lambda: _require_no_quorum(job))
-    except (CoorddError, KeyboardInterrupt):
+    except CoorddError, KeyboardInterrupt:
         if _all_answer(job.record.other_servers):  # a later `setup switch` must wait for a new copy
             migration.set_stage(job.link, "prepared", job.record.origin)
         raise

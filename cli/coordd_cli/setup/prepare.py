@@ -343,7 +343,7 @@ def _saved_checks(records: Mapping[str, str]) -> Iterator[Definitions]:
     for path, text in records.items():
         try:
             yield Definitions(Path(path), {"check": msgspec.json.decode(text, type=dict[str, Any])["ChkType"]}, "")
-        except (msgspec.MsgspecError, KeyError, RecursionError):
+        except msgspec.MsgspecError, KeyError, RecursionError:
             continue  # the agent's reader reports it
 
 

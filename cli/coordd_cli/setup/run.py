@@ -4,7 +4,7 @@ import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from coordd.errors import CoorddError, NoLeaderError, TimedOutError
 from coordd_cli.core import layout
@@ -12,8 +12,6 @@ from coordd_cli.core.call import Call
 from coordd_cli.core.layout import AGENT, Daemon, Facts, File
 from coordd_cli.setup import host
 from coordd_cli.setup.plan import SetupPlan
-
-T = TypeVar("T")
 
 FOR_PEOPLE_S, FOR_DAEMONS_S = 1800.0, 60.0
 """How long a command waits for a step on another host, and for a daemon."""
@@ -35,7 +33,7 @@ class Run:
         self.accepted_losses, self.skips_scripts = accepted_losses, skips_scripts
         self.result: dict[str, Any] = {"changed": False, "finished": False, "files": []}
 
-    def __enter__(self) -> "Run":
+    def __enter__(self) -> Run:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -116,7 +114,7 @@ class Run:
         if not self.call.render.json:
             print(line, flush=True)
 
-    def wait(self, seconds: float, attempt: Callable[[], T]) -> T:
+    def wait[T](self, seconds: float, attempt: Callable[[], T]) -> T:
         """Repeat `attempt` while it raises an error that may pass, and show each new one. Raises: TimedOutError."""
         deadline, shown = time.monotonic() + seconds, ""
         while True:

@@ -528,7 +528,9 @@ def _print_agent_ticket(run: Run, ticket: AgentTicket) -> None:
     run.output("agent_ticket", tickets.encode(ticket))
 
 
-def _read_input(daemon: Daemon, file: Path | None, kind: type[tickets.T]) -> tuple[Facts, tickets.T | None]:
+def _read_input[T: (ServerTicket, AgentTicket)](
+    daemon: Daemon, file: Path | None, kind: type[T]
+) -> tuple[Facts, T | None]:
     """Return the host's facts and the given ticket. Without one, a host that has its files continues with them."""
     text = None if file is None or file == Path("-") else read_text(file, "text", limit=limits.CREDENTIAL_FILE)
     facts = host.read_facts(daemon)

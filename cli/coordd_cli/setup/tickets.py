@@ -10,7 +10,7 @@ import base64
 import re
 import zlib
 from contextlib import suppress
-from typing import Annotated, ClassVar, TypeAlias, TypeVar
+from typing import Annotated, ClassVar, TypeAlias
 
 import msgspec
 
@@ -82,9 +82,6 @@ class AgentTicket(_Ticket, frozen=True):
     """Unix seconds."""
 
 
-T = TypeVar("T", ServerTicket, AgentTicket)
-
-
 def join_ports(ticket: ServerTicket | AgentTicket) -> list[str]:
     """Return the servers as `COORD_SERVERS` lists them."""
     direct = [ticket.client_port] if isinstance(ticket, LocalTicket) and ticket.client_port else []
@@ -99,7 +96,7 @@ def encode(ticket: ServerTicket | AgentTicket) -> str:
     return prefix + base64.urlsafe_b64encode(fields + _checksum(prefix, fields)).decode().rstrip("=")
 
 
-def decode(text: str, expected: type[T]) -> T:
+def decode[T: (ServerTicket, AgentTicket)](text: str, expected: type[T]) -> T:
     """Read a ticket, ignoring white space and enclosing quotes. Raises: ConfigError."""
     line = without_quotes("".join(text.split()))
     remedy = f"`{shell_command('coordctl setup ticket {}', expected.kind)}` on a server prints one"

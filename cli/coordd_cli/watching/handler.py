@@ -117,7 +117,7 @@ def run_handler(
     return CoorddError(f"{arguments[0]} ended with {describe_exit(status)}") if (status := process.wait()) else None
 
 
-def _stop(process: "subprocess.Popen[bytes]", *, is_group: bool) -> None:
+def _stop(process: subprocess.Popen[bytes], *, is_group: bool) -> None:
     """Send SIGTERM, and SIGKILL to whatever is left after the grace period."""
 
     def send(number: int) -> bool:

@@ -88,7 +88,7 @@ class _LongRange:
     def __repr__(self) -> str:
         return repr(self.numbers)
 
-    def __getitem__(self, key: int | slice) -> "int | range | _LongRange":
+    def __getitem__(self, key: int | slice) -> int | range | _LongRange:
         return _bounded(self.numbers[key]) if isinstance(key, slice) else self.numbers[key]
 
     def __iter__(self) -> Iterator[int]:

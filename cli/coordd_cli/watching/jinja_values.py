@@ -36,7 +36,7 @@ class Tainted(str):
     variable: str
 
     @classmethod
-    def of(cls, text: str, variable: str) -> "Tainted":
+    def of(cls, text: str, variable: str) -> Tainted:
         tainted = cls(text)
         tainted.variable = variable
         return tainted
@@ -81,7 +81,7 @@ class BinaryPair(dict[str, Any]):
         return super().__getitem__(name)
 
     def get(self, name: str, default: Any = None) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401  # dict.get bypasses __getitem__
+        return self[name] if name in self else default  # dict.get bypasses __getitem__
 
 
 def guard_output(environment: jinja2.Environment) -> None:

@@ -39,7 +39,7 @@ def require_printable(value: Any) -> None:
 class Output:
     """The text of a rendering. Raises: LimitError."""
 
-    def __init__(self, outer: "Output | None" = None) -> None:
+    def __init__(self, outer: Output | None = None) -> None:
         """Start an empty output. The text so far of an enclosing output counts toward the limit."""
         self._text = io.StringIO(newline="\n")
         self._size: int = outer._size if outer else 0

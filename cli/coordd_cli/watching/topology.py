@@ -3,7 +3,7 @@ so they are polled."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -16,7 +16,6 @@ from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersR
 from coordd.messages.query import Health, Query, ServiceHealth
 from coordd.services.server_instances import SERVERS, instance_of
 
-T = TypeVar("T")
 POLL_S = 5.0
 
 
@@ -37,7 +36,7 @@ class JoinedDatacenters:
 TopologyQuery: TypeAlias = ServerInstances | JoinedDatacenters
 
 
-def routed(request: ClientRequest[T], datacenter: str, remote_token: str | None) -> ClientRequest[T]:
+def routed[T](request: ClientRequest[T], datacenter: str, remote_token: str | None) -> ClientRequest[T]:
     """Return the request for a joined datacenter, or for the local one if the name is "". In a joined one,
     `remote_token` replaces the client's token."""
     if not datacenter:
@@ -75,7 +74,7 @@ def _datacenters(client: AnyClient) -> Datacenters:
 
 
 def _servers(client: AnyClient, datacenter: str, remote_token: str | None) -> tuple[Health, ReadResult]:
-    def send(request: ClientRequest[T]) -> T:
+    def send[T](request: ClientRequest[T]) -> T:
         return client.ask(routed(request, datacenter, remote_token))
 
     def read(query: Query) -> ReadResult:

@@ -136,7 +136,7 @@ class Authorizer:
         """Return whether `key_range` rules apply, so that a span of `readable` may contain hidden keys."""
         return bool(self._ranged) and not self.unrestricted
 
-    def with_accessor(self, accessor: str) -> "Authorizer":
+    def with_accessor(self, accessor: str) -> Authorizer:
         """Return an authorizer for another token, which shares these rules."""
         other = copy(self)
         other.accessor = accessor
@@ -257,7 +257,7 @@ class Authorizer:
         length, level = longest_prefix(tables, name)
         return Deciding(f"{resource}_prefix", name[:length], level) if level else Deciding(part="", name="", level=None)
 
-    def effect_of(self, other: "Authorizer") -> Effect:
+    def effect_of(self, other: Authorizer) -> Effect:
         """Return the effect of adding the other's policies. Key ranges are not compared: the other's always
         count as granting, and this one's as restricted by any denial."""
         if self.unrestricted or other.unrestricted:
@@ -270,7 +270,7 @@ class Authorizer:
             denies |= level == "deny"
         return Effect(grants, restricts or (denies and bool(self._ranged)), denies)
 
-    def _overridden_by(self, other: "Authorizer") -> Iterator[tuple[Level, Level | None, Level | None]]:
+    def _overridden_by(self, other: Authorizer) -> Iterator[tuple[Level, Level | None, Level | None]]:
         """Yield three levels for each rule of `other`: the rule's own, the level of this authorizer's rule
         for the same name, and the level that applies to that name now."""
         for part, level in other._whole.items():

@@ -7,7 +7,7 @@ once however many tokens have them. So they never evict a token that has only sm
 import random
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,8 +17,6 @@ from coordd.access.policy import LARGE_LENGTH, Policy, load_policy, string_size
 from coordd.errors import InvalidError
 from coordd.lru import LruCache
 from coordd.messages.results import TokenRules
-
-K = TypeVar("K", bound=Hashable)
 
 MAX_BYTES = 128 << 20
 """Enough for about 18,000 agents with a token each. Large policies may take half as much again,
@@ -33,7 +31,7 @@ _OMITTED = "#"
 _RuleSetKey: TypeAlias = tuple[tuple[str, ...], bool, bool, Default]
 
 
-class LargePolicies(Generic[K]):
+class LargePolicies[K: Hashable]:
     """Counts the large policies of a cache's tokens, and selects the tokens that must be evicted."""
 
     def __init__(self, max_bytes: int) -> None:

@@ -24,7 +24,7 @@ def proofs_of_host(sources: tuple[Path, ...] = SOURCES) -> tuple[str, ...]:
     for path in sources:
         try:
             text = read_file(path, limits.CREDENTIAL_FILE).decode("ascii").strip()
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             continue
         if len(text) >= _MIN_LENGTH and len(set(text)) > 2:  # an image may have an empty or invalid id
             proofs.append(sha256(f"coordd agent on {text}".encode()).hexdigest())

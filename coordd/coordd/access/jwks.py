@@ -140,7 +140,7 @@ def _get_json(text: str, ca_cert: str, deadline: float) -> dict[str, Any]:
         raise FetchError(f"HTTP status {status}")
     try:
         document = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise FetchError("the response is not a JSON object")

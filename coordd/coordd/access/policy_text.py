@@ -36,7 +36,7 @@ def unpacked(packed: bytes) -> str:
         text = stream.decompress(packed, limits.POLICY.size + 1)
         if len(text) <= limits.POLICY.size and stream.eof:
             return text.decode()
-    except (zlib.error, UnicodeDecodeError):
+    except zlib.error, UnicodeDecodeError:
         pass
     # One message for all causes: implementations of zlib may notice them in another order.
     raise InvalidError(f"the policy's text is not compressed UTF-8, or exceeds {limits.POLICY.amount}")

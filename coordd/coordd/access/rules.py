@@ -24,7 +24,7 @@ silently has no effect would be dangerous.
 """
 
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -33,7 +33,6 @@ from coordd.errors import InvalidError
 
 Level: TypeAlias = Literal["read", "list", "write", "deny"]
 RangeLevel: TypeAlias = Literal["read", "write-only", "write"]
-L = TypeVar("L", Level, RangeLevel)
 
 LEVELS: tuple[Level, ...] = ("read", "list", "write", "deny")
 """The levels from weak to strong. Of several rules for the same name the strongest counts."""
@@ -188,7 +187,7 @@ def _ranges(value: object) -> tuple[KeyRange, ...]:
     return tuple(map(KeyRange._make, ranges))
 
 
-def _level(value: object, place: str, levels: tuple[L, ...]) -> L:
+def _level[L: (Level, RangeLevel)](value: object, place: str, levels: tuple[L, ...]) -> L:
     for level in levels:
         if value == level:
             return level

@@ -73,5 +73,5 @@ def _unseal(key: bytes, sealed: str, about: bytes) -> bytes:
     try:
         packed = b64decode(sealed)
         return ChaCha20Poly1305(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], about)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return b""

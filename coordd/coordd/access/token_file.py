@@ -11,7 +11,7 @@ from coordd.limits.reader import read_file
 from coordd.settings.config import EncodingError, decode_text
 
 _NAMED = re.compile(
-    r"""(?:^|[{,]) (?:[^\S\n]|["']|(?!))*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
+    r"""(?:^|[{,]) (?:[^\S\n]|["'])*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
     (?: [\ \t]*+[:=][\ \t]*+ | [\ \t]++ ) ([^\s,}]+)""",
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )

@@ -133,7 +133,7 @@ def cluster_in(path: Path) -> str:
     try:
         with path.open("rb") as file:
             return next((_decode_start(record, path).cluster for record, _ in _records(file, path)), "")
-    except (InvalidError, OSError):
+    except InvalidError, OSError:
         return ""
 
 
@@ -190,7 +190,7 @@ class BackupLog:
         """Return whether a log that begins at `start` can continue this one without a gap."""
         return self._base <= start.index <= self.index
 
-    def hand_over(self, path: Path, start: Start) -> "BackupLog":
+    def hand_over(self, path: Path, start: Start) -> BackupLog:
         """Begin the log of a newer backup with the entries that this log has after it, and close
         this log. Raises: InvalidError, also if this log does not cover that backup's index; OSError."""
         if not self.covers(start):
@@ -239,7 +239,7 @@ def first_entry(path: Path) -> LoggedEntry | None:
     """Return the first entry of a log, or None if the log is missing, empty or damaged."""
     try:
         return next(read_entries(path), None)
-    except (InvalidError, OSError):
+    except InvalidError, OSError:
         return None
 
 
@@ -283,7 +283,7 @@ def _with_following(file: IO[bytes], path: Path) -> Iterator[tuple[Index, Batch,
         first, batch, offset = upcoming
         try:
             upcoming = next(batches, None)
-        except (InvalidError, OSError):
+        except InvalidError, OSError:
             yield first, batch, None, offset
             raise
         yield first, batch, upcoming[1] if upcoming else None, offset

@@ -89,7 +89,7 @@ class Survivor(msgspec.Struct, frozen=True, order=True):
         return f"{self.name}/{self.term}/{self.index}"
 
     @classmethod
-    def parse(cls, text: str) -> "Survivor":
+    def parse(cls, text: str) -> Survivor:
         """Read the form `name/term/index`. Raises: InvalidError."""
         name, *numbers = text.split("/")
         if not name or len(numbers) != 2 or not all(number.isascii() and number.isdigit() for number in numbers):

@@ -14,7 +14,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
-from typing import Self, TypeVar
+from typing import Self
 
 from coordd.client import request_types, settings
 from coordd.client._async.api import AsyncRequests
@@ -35,8 +35,6 @@ from coordd.messages.client import ReplyBody, View
 from coordd.messages.query import Query
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.security import generate
-
-T = TypeVar("T")
 
 
 @forks.checked_attribute("renewer")
@@ -197,7 +195,7 @@ class AsyncClient(AsyncRequests):
             self._links.close()
             close_context(self._context)
 
-    async def ask(self, ask: ClientRequest[T]) -> T:
+    async def ask[T](self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
         loop = self._begin()
@@ -213,7 +211,7 @@ class AsyncClient(AsyncRequests):
         finally:
             del call, future  # its exception refers to this frame: the cycle would keep the request in memory
 
-    def start(self, ask: ClientRequest[T]) -> "asyncio.Future[T]":
+    def start[T](self, ask: ClientRequest[T]) -> asyncio.Future[T]:
         """Start a request and return its future, which completes by the request's deadline. A
         cancelled request may still take effect."""
         return self._begin().create_task(self.ask(ask))

@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from coordd.client._sync.api import Requests
 from coordd.client.freshness import Freshness
@@ -11,8 +11,6 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import View
 from coordd.messages.query import Query
-
-T = TypeVar("T")
 
 
 class AnySubscribed(Protocol):
@@ -45,7 +43,7 @@ class AnyClient(Requests):
         """Addresses of the servers, or of the agent, that can be reached."""
 
     @abstractmethod
-    def start(self, ask: ClientRequest[T]) -> "Future[T]": ...
+    def start[T](self, ask: ClientRequest[T]) -> Future[T]: ...
 
     @abstractmethod
     def subscribe(

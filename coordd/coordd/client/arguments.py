@@ -14,7 +14,7 @@ from decimal import Decimal
 from enum import Enum
 from numbers import Real
 from pathlib import PurePath
-from typing import Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsIndex, cast
 from uuid import UUID
 
 import msgspec
@@ -23,8 +23,6 @@ from coordd import limits
 from coordd.errors import InvalidError
 from coordd.messages.command import Fence
 from coordd.messages.entry import UNREADABLE
-
-T = TypeVar("T")
 
 _BINARY = (bytes, bytearray, memoryview)
 _NUMBERS = (int, float, Real, Decimal)
@@ -124,7 +122,7 @@ def as_seconds(name: str, value: object) -> float:
     return seconds
 
 
-def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
+def as_choice[T](name: str, value: T, choices: tuple[T, ...]) -> T:
     """Accept one of these strings. Raises: InvalidError for another string."""
     if type(value) is str and value in choices:
         return value
@@ -142,7 +140,7 @@ def as_bool(name: str, value: object) -> bool:
     return bool(value)
 
 
-def as_tuple(name: str, value: object, convert: Callable[[str, Any], T]) -> tuple[T, ...]:
+def as_tuple[T](name: str, value: object, convert: Callable[[str, Any], T]) -> tuple[T, ...]:
     """Accept any iterable but a string that would be split, and convert its items:
     `as_tuple("tags", tags, as_str)`."""
     if (isinstance(value, (str, *_BINARY)) and len(value) > 1) or not isinstance(value, Iterable):
@@ -154,24 +152,24 @@ def as_str_dict(name: str, value: Any) -> dict[str, str]:
     """Accept a mapping of strings to strings, or a list of such pairs."""
     try:
         items = dict(value).items()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise wrong_type(name, "a dict", value) from None
     return {as_str(f"each key of {name}", key): as_str(f"{name}[{key!r}]", item) for key, item in items}
 
 
-def as_instance(name: str, value: object, kind: type[T]) -> T:
+def as_instance[T](name: str, value: object, kind: type[T]) -> T:
     if isinstance(value, kind):
         return value
     raise wrong_type(name, f"{'an' if kind.__name__[0] in 'AEIOU' else 'a'} {kind.__name__}", value)
 
 
-def as_callable(name: str, value: T) -> T:
+def as_callable[T](name: str, value: T) -> T:
     if callable(value):
         return value
     raise wrong_type(name, "callable", value)
 
 
-def as_function(name: str, value: T) -> T:
+def as_function[T](name: str, value: T) -> T:
     """Accept a callback whose result nobody awaits. A coroutine function would never run."""
     if inspect.iscoroutinefunction(value):
         raise ArgumentTypeError(f"{name} must be a plain function, not a coroutine function")
@@ -186,7 +184,7 @@ def as_fence(name: str, value: object) -> Fence:
     raise wrong_type(name, "a Fence", value)
 
 
-def require_decodable(name: str, value: object, decoder: "msgspec.msgpack.Decoder[Any]") -> None:
+def require_decodable(name: str, value: object, decoder: msgspec.msgpack.Decoder[Any]) -> None:
     """Check a message that the caller has built, whose constructor checks no types."""
     try:
         decoder.decode(_encoder.encode(value))
@@ -209,6 +207,6 @@ def _wrong_field(path: str, value: object) -> str:
     return ""
 
 
-def optional(convert: Callable[[str, Any], T], name: str, value: object) -> T | None:
+def optional[T](convert: Callable[[str, Any], T], name: str, value: object) -> T | None:
     """Accept None, or what `convert` accepts: `optional(as_number, "wait", wait)`."""
     return None if value is None else convert(name, value)

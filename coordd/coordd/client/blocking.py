@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
@@ -56,21 +56,19 @@ from coordd.messages.query import Query
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
 
-T = TypeVar("T")
-
 _CALLBACK_WAIT_S = 5.0
 _log = logging.getLogger("coordd.client")
 
 
 class _PendingRequest(NamedTuple):
-    future: "Future[Any]"
+    future: Future[Any]
     ask: ClientRequest[Any]
 
 
 class Subscribed:
     """A subscription, as returned by `Client.subscribe`."""
 
-    def __init__(self, client: "Client", callback: Callable[[View | CoorddError], None]) -> None:
+    def __init__(self, client: Client, callback: Callable[[View | CoorddError], None]) -> None:
         self._client = client
         self.callback = callback
         self.state: Subscription | None = None
@@ -232,7 +230,7 @@ class Client(AnyClient):
     @classmethod
     def from_environment(
         cls, environ: Mapping[str, str] | None = None, *, timeout: float = settings.DEFAULT_TIMEOUT_S
-    ) -> "Client":
+    ) -> Client:
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), COORD_TOKEN or else COORD_TOKEN_FILE, and COORD_DATACENTER."""
         environ = os.environ if environ is None else environ
@@ -280,16 +278,16 @@ class Client(AnyClient):
     def after_fork(self) -> None:
         self._lock = threading.Lock()  # a thread that the child lacks may have held it
 
-    def _reopen(self) -> "Client":
+    def _reopen(self) -> Client:
         """Return a new client with the same settings, for a forked child."""
         return self._create(timeout=self.timeout)
 
-    def start(self, ask: ClientRequest[T]) -> "Future[T]":
+    def start[T](self, ask: ClientRequest[T]) -> Future[T]:
         """Start a request and return its future, which completes by the request's deadline. A
         cancelled request may still take effect."""
         return self._start(ask, None)
 
-    def _start(self, ask: ClientRequest[T], ended: Callable[["Future[T]"], None] | None) -> "Future[T]":
+    def _start[T](self, ask: ClientRequest[T], ended: Callable[[Future[T]], None] | None) -> Future[T]:
         future: Future[T] = Future()
 
         def begin(now: float) -> None:
@@ -307,7 +305,7 @@ class Client(AnyClient):
         self._hand_over(begin)
         return future
 
-    def ask(self, ask: ClientRequest[T]) -> T:
+    def ask[T](self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed or the reply has the wrong type."""
         if threading.current_thread() is self._thread:
@@ -390,7 +388,7 @@ class Client(AnyClient):
     def _enqueue(self, item: tuple[Subscribed, View | CoorddError]) -> None:
         (self._views if self._caches_thread is None else self._cache_views).put(item)
 
-    def _on_cancelled(self, call: Call, future: "Future[Any]") -> None:
+    def _on_cancelled(self, call: Call, future: Future[Any]) -> None:
         def cancel(now: float) -> None:
             if self._core.cancel(call):  # otherwise `_end` completes the future, which is allowed only once
                 future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would wait forever

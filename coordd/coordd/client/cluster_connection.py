@@ -120,7 +120,7 @@ class ClusterConnection(AsyncClient):
         self._core.root.servers.remember(servers)
         self._run_soon()
 
-    def send(self, body: Body, *, token: str, timeout: float) -> "asyncio.Future[ReplyBody]":
+    def send(self, body: Body, *, token: str, timeout: float) -> asyncio.Future[ReplyBody]:
         """Start a request and return a future for its reply, without the cost of a task. A write
         gets a sequence number if it has none, so that it can be retried. Raises: BusyError,
         TransportError."""

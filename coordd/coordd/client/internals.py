@@ -13,7 +13,7 @@ class ClientInternals(Protocol):
         """Return whether the client is for asyncio, or None if that is unknown."""
 
     @property
-    def _token_rotation(self) -> "TokenRotation | None":
+    def _token_rotation(self) -> TokenRotation | None:
         """Return the client's token file, if a subscription keeps the token that it began with."""
 
     def _reopen(self) -> Any:

@@ -15,7 +15,7 @@ from coordd.expressions.patterns import CompileBudget
 from coordd.expressions.schema import Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
 
 _ESCAPED = re.compile(
-    r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})|(?!))*+""", re.DOTALL
+    r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))*+""", re.DOTALL
 )
 """Matches a string that uses only Go's escapes. Python would accept others too."""
 

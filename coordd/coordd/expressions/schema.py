@@ -22,7 +22,7 @@ Strings: Final = Leaf.STRINGS
 class Map(NamedTuple):
     """An object with any keys, whose values all have the same shape."""
 
-    of: "Shape"
+    of: Shape
     missing_key_matches: bool = False
     """Whether `matches` is true for a missing key, as in Consul. `not matches` always is."""
 
@@ -30,7 +30,7 @@ class Map(NamedTuple):
 class Items(NamedTuple):
     """A list of items that all have the same shape."""
 
-    of: "Shape"
+    of: Shape
 
 
 Shape: TypeAlias = "Leaf | Map | Items | Mapping[str, Shape]"

@@ -7,7 +7,6 @@ or when no server answers a probe within three seconds.
 import asyncio
 import time
 from collections import deque
-from typing import TypeVar
 
 from coordd.client import request_types
 from coordd.client.cluster_connection import ClusterConnection
@@ -29,8 +28,6 @@ from coordd.messages.client import (
 )
 from coordd.messages.command import RegisterClient, command_decoder
 from coordd.messages.datacenter import ServerElsewhere
-
-T = TypeVar("T")
 
 NO_PATH = "No path to datacenter"
 """Consul's error text, which its clients match."""
@@ -106,7 +103,7 @@ class WanLink:
             except TimeoutError:
                 self._settled.set()
 
-    async def unless_down(self, reply: "asyncio.Future[T]", *, has_effect: bool) -> T:
+    async def unless_down[T](self, reply: asyncio.Future[T], *, has_effect: bool) -> T:
         """Wait for a reply. Raises: NoPathError or OutcomeUnknownError as soon as the link goes
         down."""
         try:

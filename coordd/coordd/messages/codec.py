@@ -1,6 +1,6 @@
 """Encodes and decodes messages, and validates all fields. Every peer must keep to the size limits."""
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -38,8 +38,6 @@ class _Versioned(Protocol):
     def version(self) -> int: ...
 
 
-_R = TypeVar("_R", bound=_Versioned)
-
 _encoder = msgspec.msgpack.Encoder()
 _envelope = msgspec.msgpack.Decoder(Envelope)
 _request = msgspec.msgpack.Decoder(Request)
@@ -74,7 +72,7 @@ def decode_request(frame: bytes | memoryview) -> Request:
     return decode_request_with(_request, frame)
 
 
-def decode_request_with(decoder: "msgspec.msgpack.Decoder[_R]", frame: bytes | memoryview) -> _R:
+def decode_request_with[R: _Versioned](decoder: msgspec.msgpack.Decoder[R], frame: bytes | memoryview) -> R:
     """Decode a request of the decoder's type. Raises: as `decode_request`."""
     try:
         request = decoder.decode(frame)

@@ -55,7 +55,7 @@ class SetDrain(CommandOfLevel17, frozen=True, tag="cD"):
         """Return the reason that an existing drain must have, or None if any will do."""
         return self.if_reason if self.reason is None or self.force else self.reason
 
-    def for_log(self) -> "SetDrain":
+    def for_log(self) -> SetDrain:
         return SetDrain(self.node, self.service_id, self.reason)
 
 

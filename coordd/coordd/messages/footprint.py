@@ -26,7 +26,7 @@ class Footprint(NamedTuple):
     reads: tuple[ByteRange, ...] = ()
     writes: tuple[ByteRange, ...] = ()
 
-    def conflicts(self, other: "Footprint") -> bool:
+    def conflicts(self, other: Footprint) -> bool:
         """Return whether one of the two writes a key that the other reads or writes."""
         return (
             _overlap(self.writes, other.writes)

@@ -103,8 +103,8 @@ ToGateway: TypeAlias = Configure | Forward | Forget | GatewayReply
 FromGateway: TypeAlias = Answer | Failed | StatusReport | GatewayRequest
 
 _encoder = msgspec.msgpack.Encoder()
-to_gateway: "msgspec.msgpack.Decoder[ToGateway]" = msgspec.msgpack.Decoder(ToGateway)
-from_gateway: "msgspec.msgpack.Decoder[FromGateway]" = msgspec.msgpack.Decoder(FromGateway)
+to_gateway: msgspec.msgpack.Decoder[ToGateway] = msgspec.msgpack.Decoder(ToGateway)
+from_gateway: msgspec.msgpack.Decoder[FromGateway] = msgspec.msgpack.Decoder(FromGateway)
 
 
 def encode_gateway(message: ToGateway | FromGateway) -> bytes:

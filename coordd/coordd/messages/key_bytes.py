@@ -43,10 +43,10 @@ class ByteRange(NamedTuple):
     def has(self, key: bytes) -> bool:
         return self.first <= key and (not self.end or key < self.end)
 
-    def holds(self, other: "ByteRange") -> bool:
+    def holds(self, other: ByteRange) -> bool:
         return self.first <= other.first and (not self.end or b"" < other.end <= self.end)
 
-    def meets(self, other: "ByteRange") -> bool:
+    def meets(self, other: ByteRange) -> bool:
         return (not other.end or self.first < other.end) and (not self.end or other.first < self.end)
 
 

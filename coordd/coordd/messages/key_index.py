@@ -3,11 +3,9 @@
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coordd.messages.key_bytes import longest_prefix
-
-T = TypeVar("T")
 
 _FEW_STEPS, _FEW_LENGTHS = 1_024, 64
 
@@ -43,7 +41,7 @@ def _prefixes_of(keys: Collection[str], prefixes: Collection[str], lengths: Coll
     return [prefix for prefix in prefixes if _has_prefix(ordered, prefix)]
 
 
-class KeyIndex(Generic[T]):
+class KeyIndex[T]:
     """A multimap from selectors to hashable items."""
 
     def __init__(self) -> None:

@@ -11,7 +11,6 @@ look for changes afterwards.
 
 from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import TypeVar
 
 import msgspec
 
@@ -29,12 +28,10 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 
-Q = TypeVar("Q")
-
 _Paged = KvList | ListChecks | ListLocks | ServiceHealth
 
 
-def first_page(query: Q) -> Q:
+def first_page[Q](query: Q) -> Q:
     """Return the query for the first page. A query whose result is never long is returned as it is."""
     is_single_lock = isinstance(query, ListLocks) and query.name
     if isinstance(query, _Paged) and query.after is None and not is_single_lock:

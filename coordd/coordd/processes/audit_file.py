@@ -38,7 +38,7 @@ RETRY_S = 1.0
 _CLOSE_S = 2.0
 
 _encode = msgspec.json.Encoder().encode
-_opened: list["AuditFile"] = []
+_opened: list[AuditFile] = []
 
 
 @table
@@ -60,7 +60,7 @@ def json_line(fields: dict[str, Any]) -> bytes:
     return _encode({"time": now, **fields}) + b"\n"
 
 
-def open_audit(settings: AuditSettings) -> "AuditFile | None":
+def open_audit(settings: AuditSettings) -> AuditFile | None:
     """Open the audit log, or return None if it is off. It is closed at exit. Raises: ConfigError."""
     if settings.file is None:
         return None

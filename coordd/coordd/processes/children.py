@@ -23,11 +23,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from coordd.errors import CoorddError
-
-T = TypeVar("T")
 
 MODULES = {"coordctl": "coordd_cli.main", "coordd": "coordd.server.main", "coordd-agent": "coordd_agent.main"}
 PYTHON = (sys.executable, "-P")
@@ -113,7 +111,7 @@ def hold_port(held: contextlib.ExitStack, ports: range = TEST_PORTS) -> int:
 def _first_ephemeral() -> int:
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 32_768
 
 
@@ -160,7 +158,7 @@ def write_toml(path: Path, values: Mapping[str, Any]) -> Path:
     return path
 
 
-def wait_for(what: str, poll: Callable[[], T | None], timeout: float, interval: float = _POLL_S) -> T:
+def wait_for[T](what: str, poll: Callable[[], T | None], timeout: float, interval: float = _POLL_S) -> T:
     """Return the first result of `poll` that is neither None nor False. Raises: ProcessError after
     `timeout` seconds."""
     deadline = time.monotonic() + timeout
@@ -178,7 +176,7 @@ class Daemon:
     """A running server, agent or other program."""
 
     name: str
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     log: Path
     log_start: int
     """File offset of this run's first line. Later runs append to the same file."""
@@ -186,7 +184,7 @@ class Daemon:
     @classmethod
     def start(
         cls, name: str, command: list[str], log: Path, environment: Mapping[str, str], *, guarded: bool = True
-    ) -> "Daemon":
+    ) -> Daemon:
         """Start a program. If `guarded` is true, the kernel kills it when this process exits."""
         prefix = [sys.executable, "-I", "-S", str(GUARD), "become", str(os.getpid())] if guarded else []
         with log.open("ab") as file:

@@ -1,6 +1,6 @@
 """Checks the type and permissions of a path.
 
-An inaccessible path is an error here. Since Python 3.14, `Path` methods treat it as missing, which
+An inaccessible path is an error here. `Path` methods treat it as missing, which
 would make a server ignore its data and start empty.
 """
 

@@ -63,8 +63,7 @@ class GarbageCollector:
     def __init__(self) -> None:
         self.estimate_live_blocks: Callable[[], int] = lambda: 0
         """Returns how much of the heap is known to be in use. Such growth causes no full collection."""
-        self._young_generation: int | None = None
-        """The oldest generation that a step collects."""
+        self._collects_young = False
         self._frozen_blocks = 0
         self._live_blocks = 0
         """The smallest size of the heap since the last full collection, or a higher estimate of its live part."""
@@ -78,17 +77,16 @@ class GarbageCollector:
         gc.freeze()
         gc.set_threshold(_YOUNG_OBJECTS, 1, _NEVER)
         gc.callbacks.append(_pauses.record)
-        if not sysconfig.get_config_var("Py_GIL_DISABLED"):  # otherwise every collection is a full one
-            # The incremental collector of Python 3.14.0 has one young generation, and no third threshold.
-            self._young_generation = 1 if gc.get_threshold()[2] else 0
+        # Without the GIL, every collection is a full one.
+        self._collects_young = not sysconfig.get_config_var("Py_GIL_DISABLED")
         self._frozen_blocks = sys.getallocatedblocks()
         self._measure_at = self._collected_at = now
 
     def step(self, now: float, *, avoid_pauses: bool = False) -> None:
         """Collect the objects that were created since the last step, or all if that is due. With
         `avoid_pauses`, a long collection runs only if it is urgent."""
-        if self._young_generation is not None:
-            gc.collect(self._young_generation)
+        if self._collects_young:
+            gc.collect(1)
         if now < self._measure_at:
             return
         self._measure_at = now + _MEASURE_INTERVAL_S

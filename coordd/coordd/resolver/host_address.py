@@ -25,7 +25,7 @@ _ROUTE_UP = 1
 
 
 def await_bind_address(
-    address: str, log: "Log", *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
+    address: str, log: Log, *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
 ) -> str:
     """Resolve `address` to a local IP address to listen on. At boot, DHCP or a VPN may assign the
     address late, and DNS may lag behind it. So this logs a warning and retries until the host has the

@@ -31,7 +31,7 @@ class _Lifeline:
         self._stop: Callable[[], None] = lambda: os._exit(1)
         threading.Thread(target=self._watch, args=(end,), daemon=True).start()
 
-    def created(self, daemon: "Daemon") -> None:
+    def created(self, daemon: Daemon) -> None:
         self._stop = daemon.stop
 
     def _watch(self, end: int) -> None:

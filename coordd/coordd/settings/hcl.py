@@ -26,8 +26,8 @@ from coordd.limits.limit import Limit
 from coordd.settings.confusables import explain_character
 
 _TOKEN = re.compile(
-    r"""(?:\s++|\#[^\n]*+|//[^\n]*+|/\*.*?\*/|(?!))*+
-    (?: "(?P<text>(?:[^"\\$]++|\\.|\$(?!\{)|(?!))*+)(?:"|(?=\$\{))
+    r"""(?:\s++|\#[^\n]*+|//[^\n]*+|/\*.*?\*/)*+
+    (?: "(?P<text>(?:[^"\\$]++|\\.|\$(?!\{))*+)(?:"|(?=\$\{))
     |   <<(?P<trim>-?)(?P<mark>[\w.-]+)[ \t\r]*\n(?P<lines>.*?)^[ \t]*(?P=mark)(?=[ \t\r]*$)
     |   (?P<number>-?(?:0[xX][0-9a-fA-F]++|(?:\d++(?:\.\d++)?|\.\d++)(?:[eE][+-]?\d++)?))(?![\w.])
     |   (?P<word>[^\W\d][\w.-]*)
@@ -35,8 +35,8 @@ _TOKEN = re.compile(
     |   (?P<end>\Z))""",
     re.DOTALL | re.MULTILINE | re.VERBOSE,
 )
-_REST_OF_STRING = re.compile(r'(?:[^"\\$]++|\\.|\$(?!\{)|(?!))*+', re.DOTALL)
-_INTERPOLATION = re.compile(r'\$\{(?:[^{}"]++|"(?:[^"\\]++|\\.|(?!))*+"?|(?!))*+', re.DOTALL)
+_REST_OF_STRING = re.compile(r'(?:[^"\\$]++|\\.|\$(?!\{))*+', re.DOTALL)
+_INTERPOLATION = re.compile(r'\$\{(?:[^{}"]++|"(?:[^"\\]++|\\.)*+"?)*+', re.DOTALL)
 """Matches `${…` up to its closing brace. Quotes in it don't end the string around it."""
 _SIMPLE_BLOCK = re.compile(r'\s*+([a-z_]++)\s*+"([^"\\$]*+)"\s*+\{\s*+([a-z_]++)\s*+=\s*+"([^"\\$]*+)"\s*+\}(?:\s*+,)?')
 """The usual shape of a rule, which is read in one step: `key "a" { policy = "read" }`."""

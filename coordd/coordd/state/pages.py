@@ -10,7 +10,7 @@ A query that lists, counts or measures the keys of a prefix gets its SQL conditi
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import chain, groupby
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -37,7 +37,6 @@ _LEAST = "\0"
 _BETWEEN = "\0"
 """The cursor separator. No name contains it."""
 
-Row = TypeVar("Row", CheckRow, ServiceRow)
 Condition: TypeAlias = tuple[str, tuple[SqlValue, ...]]
 """An SQL expression and its parameters."""
 
@@ -161,7 +160,9 @@ def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) ->
     return page, ""
 
 
-def of_node(table: Table[Row], where: str, values: Sequence[str | int | bytes], after: str | None) -> Iterator[Row]:
+def of_node[Row: (CheckRow, ServiceRow)](
+    table: Table[Row], where: str, values: Sequence[str | int | bytes], after: str | None
+) -> Iterator[Row]:
     """Yield one node's rows whose id is above `after`, in chunks. None yields no rows."""
     while after is not None:
         chunk = table.select(f"WHERE {where} AND id > ? ORDER BY id LIMIT ?", (*values, after, MAX_ROWS))
@@ -194,7 +195,7 @@ def node_entry(node: NodeInfo, services: Iterable[ServiceInfo], checks: Iterable
     return Catalog((CatalogEntry(node, tuple(shown_services), tuple(shown_checks)),), cursor)
 
 
-def _by_node(
+def _by_node[Row: (CheckRow, ServiceRow)](
     table: Table[Row], where: Sequence[str], values: Sequence[str], after: str, size: Callable[[Row], int]
 ) -> tuple[list[Row], str]:
     node, _, last_id = after.partition(_BETWEEN)

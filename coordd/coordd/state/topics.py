@@ -134,12 +134,12 @@ class PrefixIndexes:
             if length <= len(key) and self.known.get(key[:length], index) < index:
                 self.known[key[:length]] = index
 
-    def copy(self) -> "PrefixIndexes":
+    def copy(self) -> PrefixIndexes:
         copied = PrefixIndexes()
         copied.known, copied._lengths, copied._partial = self.known.copy(), self._lengths.copy(), self._partial.copy()
         return copied
 
-    def learn(self, snapshot: "PrefixIndexes", taken_at: int, applied: int) -> None:
+    def learn(self, snapshot: PrefixIndexes, taken_at: int, applied: int) -> None:
         """Adopt the indexes that a snapshot has computed. If the changes since it was taken are
         unknown, record changes from now on, so that the next snapshot's result can be adopted."""
         for prefix in sorted(snapshot.known.keys() - snapshot._partial.keys() - self.known.keys()):

@@ -39,7 +39,7 @@ class Identity(msgspec.Struct, frozen=True):
     def server(self) -> ServerId:
         return make_server_id(self.name, self.incarnation)
 
-    def joined(self, cluster_id: str) -> "Identity":
+    def joined(self, cluster_id: str) -> Identity:
         """Return this identity with the cluster id set. Raises: StorageError if the directory
         belongs to another cluster."""
         if self.cluster_id and self.cluster_id != cluster_id:

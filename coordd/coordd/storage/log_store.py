@@ -102,7 +102,7 @@ class LogStore:
         tail_bytes: int = _TAIL_BYTES,
         wal_limit: int = _WAL_LIMIT_BYTES,
         approve: Callable[[Identity, Recovered], None] = lambda identity, recovered: None,
-    ) -> "LogStore":
+    ) -> LogStore:
         """Open the log of server `name`, or create one in an empty or missing directory.
 
         `approve` is called with the recovered data before anything is modified, and may reject it

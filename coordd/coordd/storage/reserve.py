@@ -21,15 +21,12 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from coordd.errors import DiskFullError
 from coordd.processes.file_access import exists
 from coordd.processes.free_space import free_bytes, total_bytes
 from coordd.storage.failures import NO_SPACE
 from coordd.storage.files import FILE_MODE
-
-T = TypeVar("T")
 
 _NAME = "reserve"
 _SHARE = 8
@@ -110,7 +107,7 @@ class Reserve:
             # transient, so retry.
             self.whole = error.errno not in (*NO_SPACE, errno.EMFILE, errno.ENFILE)
 
-    def spend_on(self, work: Callable[[], T], *others: Callable[[], bool]) -> T:
+    def spend_on[T](self, work: Callable[[], T], *others: Callable[[], bool]) -> T:
         """Call `work`, freeing space and retrying while the disk is full.
 
         The reserve is released first, then `others` are called in order. Each deletes something and

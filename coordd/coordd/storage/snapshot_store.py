@@ -238,7 +238,7 @@ class SnapshotStore:
             raise DamagedError(f"{target} is damaged ({problem}): check memory and disk of this host")
         return SnapshotFile(target.name, target.stat().st_size, digest)
 
-    def receive(self, snapshot: SnapshotMeta) -> "IncomingSnapshot":
+    def receive(self, snapshot: SnapshotMeta) -> IncomingSnapshot:
         """Start or resume receiving a snapshot. Other partial snapshots are deleted, because only
         one is received at a time.
 

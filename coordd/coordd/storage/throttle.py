@@ -57,7 +57,7 @@ class Throttle:
     def stopped(self) -> bool:
         return self._stopped.is_set()
 
-    def begin(self) -> "Work":
+    def begin(self) -> Work:
         """Start measuring one piece of work."""
         return Work(self)
 

@@ -42,7 +42,7 @@ _GROUPS = range(10, 90, 10)
 class Server(LocalServer):
     """A server of a `Cluster`."""
 
-    def __init__(self, cluster: "Cluster", name: str, ports: tuple[int, int]) -> None:
+    def __init__(self, cluster: Cluster, name: str, ports: tuple[int, int]) -> None:
         super().__init__(cluster.directory / name, name, ports)
         self.links: list[Link] = []
         """All links to and from this server."""
@@ -109,7 +109,7 @@ class Cluster:
         for server in self.servers:
             self._configure(server, settings)
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         try:
             self.start()
         except BaseException:

@@ -72,9 +72,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)  # `wrapper` needs pluggy 1.1, which pytest 7 does not require
-def pytest_fixture_setup(
-    fixturedef: "pytest.FixtureDef[Any]", request: pytest.FixtureRequest
-) -> Generator[None, object, None]:
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> Generator[None, object]:
     """Set the environment for fixtures of a wider scope. They are set up before the cluster's fixture,
     and may be set up or torn down for a test without a cluster."""
     shared = request.session.stash.get(_CLUSTERS_OF_FIXTURES, {}).get(fixturedef.argname)

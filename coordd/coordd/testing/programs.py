@@ -73,7 +73,7 @@ class LocalProgram:
         return self._daemon
 
     @property
-    def process(self) -> "subprocess.Popen[bytes]":
+    def process(self) -> subprocess.Popen[bytes]:
         """The process that was started last. Raises: ProcessError if there was none."""
         return self.daemon.process
 

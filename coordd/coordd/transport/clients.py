@@ -127,7 +127,7 @@ class ClientSocket:
         """Number of outgoing messages that `send_soon` accepted and that were then dropped."""
 
     @classmethod
-    def on_network(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate) -> "ClientSocket":
+    def on_network(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate) -> ClientSocket:
         """Listen on a numeric address. Port 0 takes a free port."""
         router = _open_router(context)
         router.setsockopt(zmq.RCVHWM, _REQUEST_QUEUE)
@@ -144,7 +144,7 @@ class ClientSocket:
         self.address = router.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://")
 
     @classmethod
-    def on_path(cls, context: Context, path: Path) -> "ClientSocket":
+    def on_path(cls, context: Context, path: Path) -> ClientSocket:
         """Listen on a path, which only the user of this process can reach."""
         _check_path(path)
         router = _open_router(context)
@@ -386,7 +386,7 @@ class Connection:
     @classmethod
     def to_server(
         cls, context: Context, address: str, server_key: str, pair: KeyPair, max_backoff: float = 0.0
-    ) -> "Connection":
+    ) -> Connection:
         """Connect to a server at a numeric address. `max_backoff` raises the maximum seconds between
         attempts. Raises: ConfigError if the address is not numeric or `server_key` is invalid,
         TransportError if no file descriptor is left."""
@@ -401,7 +401,7 @@ class Connection:
         return cls(dealer, target)
 
     @classmethod
-    def to_path(cls, context: Context, path: Path) -> "Connection":
+    def to_path(cls, context: Context, path: Path) -> Connection:
         """Connect to the agent at a path, perhaps before it listens. Raises: ConfigError if the
         path is too long for a socket."""
         return cls(_open_dealer(context), f"ipc://{path}")

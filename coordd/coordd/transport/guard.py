@@ -71,7 +71,7 @@ class Limits(NamedTuple):
     buffered_bytes: int = 256 << 20
     unsent_bytes: int = 512 << 20
 
-    def of_port(self, port: Port, descriptors: int) -> "Limits":
+    def of_port(self, port: Port, descriptors: int) -> Limits:
         """Return the limits of one port. The client port may use three quarters of the process's
         descriptors, each other port a sixteenth, and one address three quarters of its port."""
         total = min(self.connections, descriptors * 3 // 4) if port == "client" else min(4096, descriptors // 16)

@@ -23,7 +23,7 @@ class JoinSocket(ClientSocket):
         self._next_report_at = 0.0
 
     @classmethod
-    def open(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate, max_bytes: int) -> "JoinSocket":
+    def open(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate, max_bytes: int) -> JoinSocket:
         """Listen on a numeric address. Port 0 takes a free port. Raises: InUseError, ConfigError."""
         router = open_socket(context, zmq.ROUTER, queue=_QUEUE, max_bytes=max_bytes)
         router.setsockopt(zmq.ROUTER_MANDATORY, 1)

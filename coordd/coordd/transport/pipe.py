@@ -55,7 +55,7 @@ class Pipe:
             with memoryview(self._out) as out:
                 while sent < len(out):
                     sent += self._end.send(out[sent : sent + _READ_BYTES])
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             pass
         except OSError:
             self.ended = True
@@ -68,7 +68,7 @@ class Pipe:
             data = self._end.recv(_READ_BYTES)
             self.ended = self.ended or not data
             self._in += data
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return []
         except OSError:
             self.ended = True

@@ -69,7 +69,7 @@ def check_key(key: str) -> str:
     try:
         if len(key) == _KEY_LENGTH and len(z85.decode(key.encode("ascii"))) == 32:
             return key
-    except (ValueError, KeyError, UnicodeEncodeError, struct.error):  # struct.error: the digits exceed 32 bits
+    except ValueError, KeyError, UnicodeEncodeError, struct.error:  # struct.error: the digits exceed 32 bits
         pass
     raise ConfigError(f"{key!r} is not a CURVE key: expected {_KEY_LENGTH} characters of Z85")
 
@@ -134,7 +134,7 @@ def load_key_file(path: Path) -> KeyPair:
     return pair
 
 
-def read_cluster_secret(path: Path) -> "ClusterSecret":
+def read_cluster_secret(path: Path) -> ClusterSecret:
     """Read the secret of a cluster from a file. Raises: ConfigError, which names the file."""
     try:
         return ClusterSecret(decode_text(read_file(path, limits.CREDENTIAL_FILE)).strip())

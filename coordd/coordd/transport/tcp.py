@@ -15,9 +15,6 @@ import struct
 import sys
 import termios
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _SO_COOKIE = 57
 _TCP_INFO = struct.Struct("=120xQQ")
@@ -27,7 +24,7 @@ _LAST_DATA_RECEIVED = struct.Struct("=52xI")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-def _borrow(fd: int, use: Callable[[socket.SocketType], T], default: T) -> T:
+def _borrow[T](fd: int, use: Callable[[socket.SocketType], T], default: T) -> T:
     """Call `use` with a socket object that does not own the descriptor."""
     try:
         borrowed = socket.SocketType(socket.AF_INET6, socket.SOCK_STREAM, 0, fd)

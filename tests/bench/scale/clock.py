@@ -14,7 +14,7 @@ _SLOWDOWN, _PAUSED, _LIMIT, _FIRST_WORKER = range(4)
 _MAX_LAG = 0.3
 
 
-def map_floats(path: Path, count: int) -> "memoryview[float]":
+def map_floats(path: Path, count: int) -> memoryview[float]:
     """Map a file of floats into memory, and create it if it is missing."""
     with path.open("a+b") as file:
         file.truncate(8 * count)

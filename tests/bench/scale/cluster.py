@@ -73,7 +73,7 @@ class MeasuredCluster(contextlib.ExitStack):
         self._agent: LocalAgent | None = None
         self._client: AsyncClient | None = None
 
-    def __enter__(self) -> "MeasuredCluster":
+    def __enter__(self) -> MeasuredCluster:
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="scale-")))

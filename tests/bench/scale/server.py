@@ -28,7 +28,7 @@ class Counter(enum.IntEnum):
     """Snapshots of the shared service that the change stream has begun."""
 
 
-def open_counters(path: Path) -> "memoryview[float]":
+def open_counters(path: Path) -> memoryview[float]:
     return map_floats(path, len(Counter))
 
 
@@ -43,7 +43,7 @@ def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
     setattr(owner, method, observed)
 
 
-def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) -> None:
+def _install_counters(counters: memoryview[float], clock: SharedClock | None) -> None:
     from coordd.messages.query import ServiceHealth
     from coordd.server.leader.duties import LeaderDuties
     from coordd.server.leader.expiry import HeartbeatTimers

@@ -80,7 +80,7 @@ class Workload:
         spec = {"renewTime": f"2026-01-01T00:00:00.{next(self._changes):06}Z"}
         client.ask("PATCH", f"{LEASES}/node", {"spec": spec})
 
-    def run(self, request: "Callable[[Workload, Client], None]", clients: int, seconds: float) -> float:
+    def run(self, request: Callable[[Workload, Client], None], clients: int, seconds: float) -> float:
         """Repeat a request with this many clients, and return the requests per second."""
         self._connections += [Client(self.port) for _ in range(clients - len(self._connections))]
         began = time.perf_counter()
@@ -121,7 +121,7 @@ def api_server(storage: list[str], directory: Path, timeout: float = TIMEOUT_S) 
             try:
                 Client(port).ask("GET", "/api/v1/namespaces/default")
                 break
-            except (OSError, RuntimeError, ValueError):
+            except OSError, RuntimeError, ValueError:
                 if time.monotonic() > until:
                     raise
                 time.sleep(0.2)

@@ -136,7 +136,7 @@ class Containers:
         try:
             connection.request("GET", "/ready")
             return connection.getresponse().status == http.client.OK
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()
@@ -196,7 +196,7 @@ class Writer(threading.Thread):
             self._connection.request(method, path, body)
             answer = self._connection.getresponse()
             text = answer.read().decode().strip()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             if self._connection is not None:
                 self._connection.close()
             self._connection = None
@@ -264,7 +264,7 @@ def _is_serving(containers: Containers) -> bool:
     try:
         has_leader = ":" in _request(containers, "GET", "/v1/status/leader")
         return has_leader and bool(ask_dns("127.0.0.1", containers.dns_port, "agent.node.consul", "A", 2.0).answers)
-    except (OSError, http.client.HTTPException, CoorddError):
+    except OSError, http.client.HTTPException, CoorddError:
         return False
 
 

@@ -11,7 +11,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -23,7 +23,6 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 __all__ = ["START_TIMEOUT_S", "Deployment", "deployment", "request", "request_json", "retry_until"]
 
 START_TIMEOUT_S = 5 * TIMEOUT_S
-T = TypeVar("T")
 
 
 class Deployment:
@@ -60,7 +59,7 @@ class Deployment:
         self.root_token = root.read_text().strip()
         return f'join_token_file = "{join}"'
 
-    def start(self, name: str, command: Sequence[str | Path], **environment: str) -> "subprocess.Popen[bytes]":
+    def start(self, name: str, command: Sequence[str | Path], **environment: str) -> subprocess.Popen[bytes]:
         """Start a program in its own process group. Its output goes to `NAME.log`."""
         with (self.work_dir / f"{name}.log").open("ab") as log:
             process = subprocess.Popen(
@@ -76,7 +75,7 @@ class Deployment:
         self._stack.callback(self.kill, process)
         return process
 
-    def kill(self, process: "subprocess.Popen[bytes]") -> None:
+    def kill(self, process: subprocess.Popen[bytes]) -> None:
         """Kill a program and its descendants, which may have process groups of their own."""
         if process.returncode is None:
             descendants = psutil.Process(process.pid).children(recursive=True)
@@ -137,7 +136,7 @@ def request_json(method: str, url: str, document: object = None, headers: dict[s
     return json.loads(request(method, url, body, {"Accept": "application/json", **(headers or {})}) or b"null")
 
 
-def retry_until(condition: Callable[[], T | None], description: str) -> T:
+def retry_until[T](condition: Callable[[], T | None], description: str) -> T:
     """Wait for a true result, and return it. A failed request counts as false."""
 
     def attempt() -> T | None:

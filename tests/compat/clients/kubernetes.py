@@ -262,7 +262,7 @@ def _expired(watch: Watch, changes: list[Change]) -> list[Change]:
     return [Change(event.revision, event.key, b"", made[event.key]) for event in watch.seen if not event.value]
 
 
-async def _settled(store: Store, watches: list[Watch], tasks: list["asyncio.Task[None]"]) -> None:
+async def _settled(store: Store, watches: list[Watch], tasks: list[asyncio.Task[None]]) -> None:
     """Wait until each watch has received all events, and compare them with the model."""
     event_watch = next(watch for watch in watches if watch.prefix == EVENTS)
     held = sum(change.key.startswith(EVENTS) for change in store.changes)

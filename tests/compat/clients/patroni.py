@@ -45,7 +45,7 @@ class _Api(NamedTuple):
 
     settings: Callable[[int], dict[str, Any]]
     """Returns Patroni's settings for a local port."""
-    roles: Callable[["_Node"], dict[str, str]]
+    roles: Callable[[_Node], dict[str, str]]
     """Returns the roles of the healthy members, as a node sees them."""
     is_etcd: bool = False
 

@@ -2,17 +2,14 @@
 
 from collections.abc import Callable
 from copy import deepcopy
-from typing import TypeVar
 
 from tests.compat.differential.json_mutations import elements
 from tests.compat.differential.steps import Step
 
 __all__ = ["shorten", "simplify"]
 
-T = TypeVar("T")
 
-
-def shorten(steps: list[T], shows: Callable[[list[T]], bool]) -> list[T]:
+def shorten[T](steps: list[T], shows: Callable[[list[T]], bool]) -> list[T]:
     """Remove ever smaller chunks of steps while `shows` stays true. The last step is kept."""
     size = max(1, len(steps) // 2)
     while True:

@@ -32,7 +32,7 @@ class State(NamedTuple):
     def name(self) -> str:
         return self.inspection["Name"].removeprefix("/")
 
-    def cloned(self, number: int, labels: dict[str, str] | None = None) -> "State":
+    def cloned(self, number: int, labels: dict[str, str] | None = None) -> State:
         """Return the same container with another id and name, and optionally other labels."""
         clone, key, name = copy.deepcopy(self), f"{number:064x}", f"/c{number}"
         assert clone.row is not None

@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -17,8 +16,6 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 
 from tests.support.waiting import wait_for
-
-T = TypeVar("T")
 
 _FLAGS = (
     "--headless=new",
@@ -71,7 +68,7 @@ class Browser:
         return self._requests
 
 
-def _retry(attempt: Callable[[], T | None], what: str) -> T:
+def _retry[T](attempt: Callable[[], T | None], what: str) -> T:
     """Wait for a true result. A navigation may fail any command of Selenium."""
 
     def guarded() -> T | None:

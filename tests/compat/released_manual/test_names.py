@@ -41,7 +41,7 @@ _MISSING = object()
 def _resolve(name: str) -> Any:
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return _MISSING
 
 

@@ -92,7 +92,7 @@ class Client:
             acknowledged = False
         self.history.compactions.append(Compaction(start, revision, acknowledged))
 
-    def open_stream(self, endpoint: int) -> "WatchStream":
+    def open_stream(self, endpoint: int) -> WatchStream:
         self.history.streams.append(record := Stream(endpoint))
         return WatchStream(self, record)
 

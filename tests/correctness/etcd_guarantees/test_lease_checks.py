@@ -39,26 +39,26 @@ class Run:
             if not stall[0] <= time < stall[1]:
                 self.put(time, f"probe/{time:.2f}")
 
-    def put(self, time: float, key: str, lease: int = 0) -> "Run":
+    def put(self, time: float, key: str, lease: int = 0) -> Run:
         request, response = Request((Put(key, "", lease=lease),)), Response(revision(time), ((),))
         self.history.operations.append(Operation(0, time - 0.001, time + 0.001, request, response))
         return self._create(time, key, lease)
 
-    def _create(self, time: float, key: str, lease: int) -> "Run":
+    def _create(self, time: float, key: str, lease: int) -> Run:
         self.history.changes.append(Event(revision(time), key, pair(time, key, lease)))
         return self
 
-    def delete(self, time: float, *keys: str) -> "Run":
+    def delete(self, time: float, *keys: str) -> Run:
         self.history.changes += [Event(revision(time), key, None) for key in keys]
         return self
 
-    def lease(self, *renewals: Renewal, end: float | None, revoked_at: float | None = None) -> "Run":
+    def lease(self, *renewals: Renewal, end: float | None, revoked_at: float | None = None) -> Run:
         """Grant lease 1 at time 0, with the keys `a` and `b`, which are deleted at `end`."""
         self.history.leases.append(Lease(1, TTL, 0, 0.01, list(renewals), revoked_at))
         self.put(0.1, "a", 1).put(0.2, "b", 1)
         return self if end is None else self.delete(end, "a", "b")
 
-    def claim(self, lease: int, start: float, end: float | None, release: float | None, **fields: Any) -> "Run":
+    def claim(self, lease: int, start: float, end: float | None, release: float | None, **fields: Any) -> Run:
         """Add a claim to `job` whose lease outlasts the run, unless `ttl` is given."""
         self.history.leases.append(Lease(lease, fields.pop("ttl", 2 * END_S), 0, 0.01))
         claim = Claim(0, "job", lease, start - 0.001, end=end, release_start=release, **fields)
@@ -66,11 +66,11 @@ class Run:
         self._create(start, claim.key, lease)
         return self if release is None else self.delete(release + 0.01, claim.key)
 
-    def add(self, operation: Operation) -> "Run":
+    def add(self, operation: Operation) -> Run:
         self.history.operations.append(operation)
         return self
 
-    def register(self, time: float, *members: KeyValue) -> "Run":
+    def register(self, time: float, *members: KeyValue) -> Run:
         """Put a key and list the keys `a` and `b` in one transaction."""
         request, response = Request((Put("new", ""), Get("a", "c"))), Response(revision(time), ((), members))
         return self.add(Operation(0, time - 0.001, time + 0.001, request, response))._create(time, "new", 0)

@@ -30,7 +30,7 @@ class KilledError(Exception):
 class Bootstrap:
     """Drives each server's `BootstrapParticipant`, as `server/bootstrap/driver.py` does in the daemon."""
 
-    def __init__(self, sim: "Simulation", members: tuple[Member, ...], rng: SeededRandom) -> None:
+    def __init__(self, sim: Simulation, members: tuple[Member, ...], rng: SeededRandom) -> None:
         self._sim = sim
         self._env = sim.env
         self._members = {member.name: member for member in members}

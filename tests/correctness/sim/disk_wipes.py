@@ -25,7 +25,7 @@ SILENT_S = 1.0
 class DiskWipes:
     """Wipes disks, and sends the wiped servers' join requests, as `server/bootstrap/join.py` does."""
 
-    def __init__(self, sim: "Simulation", rng: SeededRandom) -> None:
+    def __init__(self, sim: Simulation, rng: SeededRandom) -> None:
         self._sim = sim
         self._env = sim.env
         self._rng = rng

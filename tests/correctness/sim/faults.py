@@ -25,7 +25,7 @@ MAX_WAIT_FOR_WRITE_S = 0.05
 class Faults:
     """The fault scheduler of one run."""
 
-    def __init__(self, sim: "Simulation", rng: SeededRandom) -> None:
+    def __init__(self, sim: Simulation, rng: SeededRandom) -> None:
         self._sim = sim
         self._rng = rng
         self._env = sim.env

@@ -32,7 +32,7 @@ def member(server: ServerId, name: str, *, voter: bool, promote: bool = False) -
 
 
 class Operator:
-    def __init__(self, sim: "Simulation", rng: SeededRandom) -> None:
+    def __init__(self, sim: Simulation, rng: SeededRandom) -> None:
         self._sim = sim
         self._env = sim.env
         self._rng = rng

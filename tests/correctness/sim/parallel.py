@@ -13,16 +13,12 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 _READ_BYTES = 1 << 16
 
 
 @dataclass
-class _Child(Generic[Item]):
+class _Child[Item]:
     item: Item
     pid: int
     pipe: int
@@ -30,7 +26,7 @@ class _Child(Generic[Item]):
     output: bytearray = field(default_factory=bytearray)
 
 
-def map_forked(
+def map_forked[Item, Result](
     work: Callable[[Item], Result], items: Iterable[Item], jobs: int, seconds: float = float("inf")
 ) -> Iterator[tuple[Item, Result | None]]:
     """Yield each item with `work(item)`, in order of completion.
@@ -58,7 +54,9 @@ def map_forked(
         selector.close()
 
 
-def _fork_next(work: Callable[[Item], Result], waiting: Iterator[Item], seconds: float) -> _Child[Item] | None:
+def _fork_next[Item, Result](
+    work: Callable[[Item], Result], waiting: Iterator[Item], seconds: float
+) -> _Child[Item] | None:
     for item in waiting:
         ours, theirs = os.pipe()
         sys.stdout.flush()
@@ -71,7 +69,7 @@ def _fork_next(work: Callable[[Item], Result], waiting: Iterator[Item], seconds:
     return None
 
 
-def _run_child(work: Callable[[Item], Result], item: Item, pipe: int) -> None:
+def _run_child[Item, Result](work: Callable[[Item], Result], item: Item, pipe: int) -> None:
     """Send the result and exit. The pipe stays open until then, because the parent kills the child at EOF."""
     try:
         file = os.fdopen(pipe, "wb")
@@ -87,7 +85,7 @@ def _run_child(work: Callable[[Item], Result], item: Item, pipe: int) -> None:
         os._exit(0)
 
 
-def _wait_for_children(selector: selectors.BaseSelector, running: dict[int, _Child[Item]]) -> list[_Child[Item]]:
+def _wait_for_children[Item](selector: selectors.BaseSelector, running: dict[int, _Child[Item]]) -> list[_Child[Item]]:
     """Wait for EOF from a child or for a deadline, and return the children that are done."""
     first = min(child.deadline for child in running.values())
     timeout = None if first == float("inf") else max(0.0, first - time.monotonic())
@@ -106,13 +104,13 @@ def _wait_for_children(selector: selectors.BaseSelector, running: dict[int, _Chi
     return ended
 
 
-def _result(child: _Child[Item]) -> Result | None:
+def _result[Item, Result](child: _Child[Item]) -> Result | None:
     _reap(child)
     result: Result | None = pickle.loads(child.output) if child.output else None
     return result
 
 
-def _reap(child: _Child[Item]) -> None:
+def _reap[Item](child: _Child[Item]) -> None:
     os.close(child.pipe)
     os.kill(child.pid, signal.SIGKILL)
     os.waitpid(child.pid, 0)

@@ -10,14 +10,14 @@ import random
 class SeededRandom(random.Random):
     """A random generator that is seeded with its path in the tree."""
 
-    def __new__(cls, path: str) -> "SeededRandom":
+    def __new__(cls, path: str) -> SeededRandom:
         return super().__new__(cls)
 
     def __init__(self, path: str) -> None:
         super().__init__(path)
         self.path = path
 
-    def branch(self, name: object) -> "SeededRandom":
+    def branch(self, name: object) -> SeededRandom:
         """Return a new child generator. The same name always gives the same sequence."""
         return SeededRandom(f"{self.path}/{name}")
 

@@ -87,7 +87,7 @@ def _archive(rng: SeededRandom) -> list[bytes]:
 
 
 class _Client:
-    def __init__(self, sim: "StreamSimulation", name: str) -> None:
+    def __init__(self, sim: StreamSimulation, name: str) -> None:
         self.sim, self.env, self.name = sim, sim.env, name
         self.rng = sim.env.rng.branch(name)
         self._requests = count(1)
@@ -101,7 +101,7 @@ class _Client:
 class Writer(_Client):
     """Sends one command after the other to the leader, and repeats each until it is applied."""
 
-    def __init__(self, sim: "StreamSimulation") -> None:
+    def __init__(self, sim: StreamSimulation) -> None:
         super().__init__(sim, "writer")
         self._archive = _archive(self.rng)
         self._queue: list[c.Command] = [c.AclBootstrap("id-root", _hashed(ROOT))]
@@ -146,7 +146,7 @@ class Writer(_Client):
 
 
 class Subscriber(_Client):
-    def __init__(self, sim: "StreamSimulation", name: str) -> None:
+    def __init__(self, sim: StreamSimulation, name: str) -> None:
         super().__init__(sim, name)
         self.subscription = Subscription(self.rng.choice(QUERIES), self.rng.choice(TOKENS))
         self._all = Subscriptions(count(1).__next__)

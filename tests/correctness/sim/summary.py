@@ -23,7 +23,7 @@ class Summary:
     simulated: float = 0.0
     real: float = 0.0
 
-    def add(self, other: "Summary") -> None:
+    def add(self, other: Summary) -> None:
         self.counts.update(other.counts)
         self.runs += other.runs
         self.simulated += other.simulated

@@ -13,7 +13,7 @@ from tests.correctness.sim.summary import LONG, Summary
 ROOT = Path(__file__).parents[3]
 
 
-def python(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def python(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run Python in a new process, because pytest has threads and so must not fork."""
     environment = os.environ | {"PYTHONPATH": str(ROOT / "coordd")}
     return subprocess.run(

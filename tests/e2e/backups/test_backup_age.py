@@ -33,7 +33,7 @@ def test_age_survives_restarts_and_restores_and_only_a_backup_resets_it(tmp_path
         agent.configure(f'token_file = "{tokens["host"]}"')
         agent.start(registers=False)
 
-        def coordctl(token: str, *arguments: str, stdin: bytes = b"") -> "subprocess.CompletedProcess[bytes]":
+        def coordctl(token: str, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
             command = [sys.executable, "-m", "coordd_cli.main", "--token-file", str(tokens[token]), *arguments]
             environment = cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
             environment["COORD_TIMEOUT_S"] = f"{TIMEOUT_S:g}"

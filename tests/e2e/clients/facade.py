@@ -111,7 +111,7 @@ class Facade:
             return self._library.adapt(value, getattr(self._twin, name, None))
         return self._library.wrap(value)
 
-    async def __aenter__(self) -> "Facade":
+    async def __aenter__(self) -> Facade:
         await (self.target.__aenter__() if self._library.is_async else _in_thread(self.target.__enter__))
         return self
 

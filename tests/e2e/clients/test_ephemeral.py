@@ -46,7 +46,7 @@ def agent(coordd_server: Cluster) -> Iterator[AgentProcess]:
     agent.kill()
 
 
-def start_holder(expression: str, environment: dict[str, str]) -> "subprocess.Popen[str]":
+def start_holder(expression: str, environment: dict[str, str]) -> subprocess.Popen[str]:
     command = [sys.executable, "-c", PROGRAM.format(kept=expression)]
     process = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None

@@ -99,9 +99,7 @@ async def run():
     try:
         await main()
     except SystemExit as ended:
-        if sys.version_info >= (3, 15):
-            os._exit(ended.code)
-        raise
+        os._exit(ended.code)
 
 asyncio.run(run())
 """

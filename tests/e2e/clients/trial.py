@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from coordd.client import AsyncClient, KvPair
 from coordd.errors import CoorddError
@@ -16,8 +16,6 @@ from tests.e2e.clients.facade import Library
 from tests.e2e.clients.faults import Fault
 from tests.e2e.clients.log import WARNINGS
 from tests.support.waiting import TIMEOUT_S, eventually
-
-T = TypeVar("T")
 
 LONG_TTL_S = 3600.0
 _OUTAGE_TIMEOUT_S = 2.0
@@ -85,7 +83,7 @@ class Trial:
         self.stack = AsyncExitStack()
         self._deadline = asyncio.timeout(None)
 
-    async def run(self, case: Callable[["Trial"], Awaitable[None]]) -> None:
+    async def run(self, case: Callable[[Trial], Awaitable[None]]) -> None:
         WARNINGS.set(self.warnings)
         try:
             self.client = self.library.connect(self.environment, timeout=TIMEOUT_S)
@@ -138,7 +136,7 @@ class Trial:
         assert names, f"{error!r} is not among the documented errors {sorted(permitted)}"
         self.raised |= names
 
-    async def read(self, call: Callable[[], Awaitable[T]], *, needs_quorum: bool = True) -> T:
+    async def read[T](self, call: Callable[[], Awaitable[T]], *, needs_quorum: bool = True) -> T:
         """Make a call under the fault, and again after the recovery if it has failed. Return its result."""
         outcome = await self._call_under_fault(call, needs_quorum=needs_quorum)
         if not isinstance(outcome, CoorddError):
@@ -146,7 +144,7 @@ class Trial:
         assert not outcome.may_have_taken_effect, f"a read has raised {outcome!r}"
         return await call()
 
-    async def write(
+    async def write[T](
         self, call: Callable[[], Awaitable[T]], took_effect: Callable[[], Awaitable[object]] | None = None
     ) -> T | None:
         """Work like `read`, but return None in place of repeating a failed call that `took_effect`.
@@ -159,14 +157,14 @@ class Trial:
         assert outcome.may_have_taken_effect, f"the call took effect, although it raised {outcome!r}"
         return None
 
-    async def outlast(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def outlast[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call under the fault that retries by itself, and return its result after the recovery."""
         await self.fault_begins()
         task = self.start(call())
         await self.fault_ends()
         return await task
 
-    async def _call_under_fault(self, call: Callable[[], Awaitable[T]], *, needs_quorum: bool) -> T | CoorddError:
+    async def _call_under_fault[T](self, call: Callable[[], Awaitable[T]], *, needs_quorum: bool) -> T | CoorddError:
         await self.fault_begins()
         must_fail = self.fault.is_outage and (needs_quorum or self.fault.stops_agent)
         outcome: T | CoorddError
@@ -181,14 +179,14 @@ class Trial:
         await self.fault_ends()
         return outcome
 
-    def start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` in the background, until the end of the trial at most."""
         task = asyncio.create_task(work)
         self.stack.push_async_callback(asyncio.gather, task, return_exceptions=True)
         self.stack.callback(task.cancel)
         return task
 
-    def start_waiting(self, call: Callable[[], Awaitable[T]]) -> "asyncio.Task[T]":
+    def start_waiting[T](self, call: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         """Start a call that blocks. If the fault makes it fail, repeat it after the recovery."""
 
         async def wait() -> T:

@@ -241,7 +241,7 @@ def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tu
     def health(client: Client) -> ReadResult | None:
         try:
             return request_types.expect(client.request(request), ReadResult)
-        except (NoPathError, OutcomeUnknownError):
+        except NoPathError, OutcomeUnknownError:
             return None
 
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:

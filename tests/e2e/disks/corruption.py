@@ -106,7 +106,7 @@ class CorruptionHarness:
     @contextmanager
     def bootstrapped(
         cls, directory: Path, settings: str, preload: list[str] | None = None, renewing: bool = True
-    ) -> "Iterator[CorruptionHarness]":
+    ) -> Iterator[CorruptionHarness]:
         """Yield a filled cluster. `preload` is for the victim. With `renewing`, its saved files are replaced when they lag."""
         with ServerCluster(directory, extra=settings) as cluster:
             cluster.bootstrap()

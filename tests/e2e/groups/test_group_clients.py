@@ -29,7 +29,7 @@ class GroupDeployment:
     def __init__(self, directory: Path) -> None:
         self.cluster = GroupCluster(directory, 1)
 
-    def __enter__(self) -> "GroupDeployment":
+    def __enter__(self) -> GroupDeployment:
         self.cluster.__enter__()
         self.cluster.bootstrap()
         self.cluster.add_group("metrics")

@@ -147,7 +147,7 @@ def test_hint_resumes_at_the_next_write(
 
 
 @contextmanager
-def shell(shop: Shop, directory: Path, line: str) -> Iterator["subprocess.Popen[bytes]"]:
+def shell(shop: Shop, directory: Path, line: str) -> Iterator[subprocess.Popen[bytes]]:
     with (directory / "out").open("wb") as out:
         process = subprocess.Popen(
             ["sh", "-c", f"exec {line}"], env=shop.environment, cwd=directory, stdout=out, stderr=subprocess.PIPE

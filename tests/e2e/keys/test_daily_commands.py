@@ -89,7 +89,7 @@ def test_daily_commands_agree_for_each_transport_and_token(manual: ManualCluster
     manual.variables["COORD_DNS_ADDRESS"] = agent.metrics()["dns_address"]
     transports = ({"COORD_AGENT": f"ipc://{agent.socket}"}, {"COORD_HTTP": agent.http})
 
-    def run(command: str, transport: dict[str, str], token: str) -> "subprocess.CompletedProcess[str]":
+    def run(command: str, transport: dict[str, str], token: str) -> subprocess.CompletedProcess[str]:
         environment = manual.environment | transport | {"COORD_SERVERS": "", "COORD_TOKEN_FILE": token}
         first = f"import os; os.chdir({str(manual.directory)!r})"
         return fork_server.run("coordctl", ["-o", "json", *shlex.split(command)], environment, first=first)

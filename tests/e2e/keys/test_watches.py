@@ -34,7 +34,7 @@ def agent(cluster: ServerCluster):
     agent.stop()
 
 
-def start(agent: AgentProcess, *arguments: str) -> "subprocess.Popen[bytes]":
+def start(agent: AgentProcess, *arguments: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-m", "coordd_cli.main", "--agent", str(agent.socket), *arguments])
 
 

@@ -5,7 +5,7 @@ import itertools
 import random
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,8 +18,6 @@ from coordd.messages.client import Write as WriteRequest
 from coordd.messages.command import command_decoder
 from coordd.messages.lock import AcquiredLocks, AcquireLocks
 from tests.e2e.locks.history import Claim, HistoryWriter, Write
-
-T = TypeVar("T")
 
 TTL = 3.0
 TASKS = 10
@@ -37,7 +35,7 @@ class QueuingClient(AsyncClient):
         super().__init__(*arguments, **options)
         self.queued: dict[str, tuple[int, int, float]] = {}
 
-    async def ask(self, ask: ClientRequest[T]) -> T:
+    async def ask[T](self, ask: ClientRequest[T]) -> T:
         reply = await super().ask(ask)
         if isinstance(reply, AcquiredLocks) and isinstance(ask.body, WriteRequest):
             command = command_decoder.decode(ask.body.command)

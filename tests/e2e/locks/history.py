@@ -30,7 +30,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     """The index of the granted request. It differs from `first_index` for an upgrade, which may overtake waiters."""
     queued_at: float = 0.0
 
-    def excludes(self, other: "Claim") -> bool:
+    def excludes(self, other: Claim) -> bool:
         return not (self.shared and other.shared)
 
 

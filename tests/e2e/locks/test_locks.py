@@ -98,7 +98,7 @@ def is_stale(reply: ReplyBody, holder: str) -> bool:
 
 
 @pytest.fixture
-def holder(cluster: ServerCluster, tmp_path: Path) -> Iterator["subprocess.Popen[str]"]:
+def holder(cluster: ServerCluster, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     """Yield a `coordctl lock` whose command keeps writing under its fencing token, and logs each outcome."""
     script = tmp_path / "work.py"
     script.write_text(WORK)
@@ -141,7 +141,7 @@ with open(sys.argv[1], "a", buffering=1) as diary, Client.from_environment() as 
 
 @pytest.mark.promised
 def test_paused_holder_loses_its_lock_and_is_fenced_off(
-    cluster: ServerCluster, holder: "subprocess.Popen[str]", tmp_path: Path
+    cluster: ServerCluster, holder: subprocess.Popen[str], tmp_path: Path
 ) -> None:
     """The guard kills the command while coordctl is stopped, and the fence refuses a late write."""
     outcomes = tmp_path / "diary"

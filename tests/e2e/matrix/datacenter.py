@@ -147,7 +147,7 @@ class Datacenter:
             write_toml(self.directory / "agent.toml", own | discovery | more | {"sync": {"interval_s": 2}}), source
         )
 
-    def __enter__(self) -> "Datacenter":
+    def __enter__(self) -> Datacenter:
         with ExitStack() as started:
             started.push(self)
             self.start()

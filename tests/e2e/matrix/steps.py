@@ -136,17 +136,17 @@ class Steps:
             "from-dc2": lambda: setattr(scene, "enters_in_dc2", True),
         }
 
-    def for_feature(self, name: str) -> "Steps":
+    def for_feature(self, name: str) -> Steps:
         """Return an interpreter with its own programs and variables, which also sees these variables."""
         return Steps(self.scene, self.datacenter, ChainMap({"own": name}, self.variables))
 
     @cached_property
-    def other(self) -> "Steps":
+    def other(self) -> Steps:
         assert self.scene.dc2 is not None
         return Steps(self.scene, self.scene.dc2, self.variables)
 
     @property
-    def where(self) -> "Steps":
+    def where(self) -> Steps:
         """The interpreter for the datacenter in which the user observes."""
         return self.other if self.scene.observes_in_dc2 else self
 

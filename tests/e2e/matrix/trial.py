@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TypeVar
 
 from tests.e2e.matrix.datacenter import Datacenter
 from tests.e2e.matrix.events import DENY, EVENTS
@@ -18,8 +17,6 @@ from tests.e2e.matrix.procedures import Procedures
 from tests.e2e.matrix.steps import SETTLE_S, RefusedError, Scene, Steps
 from tests.e2e.matrix.verdicts import Verdict, decide_verdict
 from tests.support.waiting import wait_for
-
-T = TypeVar("T")
 
 STEADY_S = {"held": 10.5, "host": 3.0}
 """How long the observation must stay the same, by kind: longer than a TTL, or than the anti-entropy interval."""
@@ -99,7 +96,7 @@ def run_trial(trial: Trial, old: str) -> list[Verdict]:
         procedures = Procedures(steps, event.servers, old)
         users = [User(name, steps) for name in trial.features]
 
-        def for_all(action: Callable[[User], T]) -> list[T]:
+        def for_all[T](action: Callable[[User], T]) -> list[T]:
             with ThreadPoolExecutor(len(users)) as pool:
                 return list(pool.map(action, users))
 

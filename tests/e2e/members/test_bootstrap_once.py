@@ -28,7 +28,7 @@ def bootstrap(
     *options: str,
     token: str = TOKEN,
     timeout: float = TIMEOUT_S,
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run the command against the join port of this entry of `join`."""
     target = {"COORD_SERVERS": f"{entry.partition('=')[2]}@{secret.pair.public}", "COORD_TOKEN": token}
     words = ["--timeout", str(timeout), "operator", "raft", "bootstrap", *options]

@@ -4,7 +4,6 @@ import dataclasses
 import shutil
 import signal
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -43,9 +42,6 @@ from tests.support.cluster import (
     wait_for_log,
 )
 from tests.support.waiting import TIMEOUT_S, wait_for
-
-T = TypeVar("T")
-
 
 # --- bootstrap ---
 
@@ -102,7 +98,7 @@ def test_put_and_get_through_each_server(cluster: ServerCluster) -> None:
                 assert [pair.value for pair in result.value.pairs] == [other.name.encode()]
 
 
-def retried(client: Client, request: ClientRequest[T]) -> T:
+def retried[T](client: Client, request: ClientRequest[T]) -> T:
     return retry(lambda: client.ask(request))
 
 

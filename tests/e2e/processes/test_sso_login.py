@@ -52,7 +52,7 @@ class Site:
     def admin(self, *arguments: str | Path) -> str:
         return run_coordctl(self.cluster, "--token-file", self.root_file, *arguments)
 
-    def person(self, name: str, **variables: str) -> "Person":
+    def person(self, name: str, **variables: str) -> Person:
         browser = f"{sys.executable} -S {self.directory / 'browser.py'} %s"
         (home := self.directory / name).mkdir(exist_ok=True)
         basics = {"HOME": str(home), "PATH": os.environ["PATH"], "BROWSER": browser}

@@ -85,7 +85,7 @@ def test_long_running_commands_survive_a_rotation(site: Site, tmp_path: Path, va
 
     with ExitStack() as stack:
 
-        def start(*arguments: str) -> "subprocess.Popen[bytes]":
+        def start(*arguments: str) -> subprocess.Popen[bytes]:
             command, env = python_command("coordctl", arguments), clean_environment(tmp_path, **environment)
             process = stack.enter_context(subprocess.Popen(command, env=env, cwd=tmp_path))
             stack.callback(process.terminate)

@@ -13,7 +13,7 @@ from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S
 
 
-def connect(agent: AgentProcess) -> "closing[http.client.HTTPConnection]":
+def connect(agent: AgentProcess) -> closing[http.client.HTTPConnection]:
     return closing(http.client.HTTPConnection("127.0.0.1", agent.http_port, timeout=TIMEOUT_S))
 
 

@@ -69,7 +69,7 @@ def addresses(agent: AgentProcess, service: str) -> set[str] | None:
     query = dns.message.make_query(f"{service}.service.coord", "A")
     try:
         reply = dns.query.udp(query, "127.0.0.1", port=agent.dns_port, timeout=0.5)
-    except (OSError, dns.exception.DNSException):
+    except OSError, dns.exception.DNSException:
         return None
     if reply.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
         return None

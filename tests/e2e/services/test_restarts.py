@@ -132,7 +132,7 @@ def agent(tmp_path: Path) -> Iterator[AgentProcess]:
         yield agent
 
 
-def services(agent: AgentProcess, line: str, status: int = 0) -> "subprocess.CompletedProcess[str]":
+def services(agent: AgentProcess, line: str, status: int = 0) -> subprocess.CompletedProcess[str]:
     done = coordctl(agent.cluster, "services", *line.split(), agent=agent)
     assert done.returncode == status, done
     return done

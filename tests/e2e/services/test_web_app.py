@@ -39,7 +39,7 @@ def documented_policy(name: str, upstream: str) -> str:
     return re.sub("shop|stock", lambda word: name if word[0] == "shop" else upstream, rules)
 
 
-def with_own_agent(cluster: ServerCluster, root: Path, name: str, upstream: str, stack: ExitStack) -> "App":
+def with_own_agent(cluster: ServerCluster, root: Path, name: str, upstream: str, stack: ExitStack) -> App:
     agent_token, token = root.with_name(f"{name}-agent.token"), root.with_name(f"{name}.token")
     acl = ("--token-file", root, "acl")
     run_coordctl(cluster, *acl, "policy", "write", name, documented_policy(name, upstream))
@@ -51,7 +51,7 @@ def with_own_agent(cluster: ServerCluster, root: Path, name: str, upstream: str,
     return App(agent, token, name, upstream, stack)
 
 
-def start_shop(manual: ManualCluster, rules: str, stack: ExitStack, *options: str) -> "App":
+def start_shop(manual: ManualCluster, rules: str, stack: ExitStack, *options: str) -> App:
     token = manual.directory / "shop.token"
     token.unlink(missing_ok=True)
     manual.shell(f"coordctl acl policy write shop '{rules}'\ncoordctl acl token create --policy shop --out {token}")

@@ -90,7 +90,7 @@ class Container:
             )
         self._shell: subprocess.Popen[str] | None = None
 
-    def replacement(self, root: Path) -> "Container":
+    def replacement(self, root: Path) -> Container:
         """Start a container with this one's name and address, after `close`. Its `wait` must follow."""
         return Container(self.name, root, self._namespace, int(self.address.rpartition(".")[2]))
 

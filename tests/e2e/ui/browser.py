@@ -10,7 +10,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException
@@ -23,7 +23,6 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["HOSTILE", "DevCluster", "Page", "browser", "dev", "resize", "retry_stale"]
 
-T = TypeVar("T")
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 """An XSS payload, which the UI must always show as text."""
@@ -60,7 +59,7 @@ def resize(driver: webdriver.Chrome, width: int, height: int, *, phone: bool) ->
     driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
 
 
-def retry_stale(use: Callable[[], T]) -> T:
+def retry_stale[T](use: Callable[[], T]) -> T:
     """Call `use`, and retry if the UI has re-rendered one of its elements meanwhile."""
     while True:
         with contextlib.suppress(StaleElementReferenceException):
@@ -110,7 +109,7 @@ class Page:
 class DevCluster:
     """A cluster started by `coordctl dev`."""
 
-    def __init__(self, process: "subprocess.Popen[str]", agent: str, http: str) -> None:
+    def __init__(self, process: subprocess.Popen[str], agent: str, http: str) -> None:
         self.process = process
         self.agent = agent
         self.page = f"{http}/ui/"

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[DevCluster]":
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     from tests.e2e.ui.browser import HOSTILE, dev
 
     with dev(tmp_path_factory.mktemp("dev")) as started:
@@ -25,7 +25,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[DevCluster]":
 
 
 @pytest.fixture(scope="module")
-def driver() -> "Iterator[webdriver.Chrome]":
+def driver() -> Iterator[webdriver.Chrome]:
     from tests.e2e.ui.browser import browser
 
     with browser() as started:
@@ -33,7 +33,7 @@ def driver() -> "Iterator[webdriver.Chrome]":
 
 
 @pytest.fixture
-def page(driver: "webdriver.Chrome", cluster: "DevCluster") -> "Iterator[Page]":
+def page(driver: webdriver.Chrome, cluster: DevCluster) -> Iterator[Page]:
     from tests.e2e.ui.browser import Page
 
     page = Page(driver, cluster.page)

@@ -159,7 +159,7 @@ class Writer:
             value = str(self.acknowledged + self.failed)
             try:
                 self._put(self.key, value)
-            except (OSError, RequestError):
+            except OSError, RequestError:
                 self.failed += 1
                 self._failed_values.add(value)
                 continue

@@ -69,7 +69,7 @@ class Site:
     def set_default(self, policy: str) -> None:
         run_coordctl(self.cluster, "--token-file", self._token_file, "acl", "default", policy)
 
-    def permissions(self, case: "Case") -> list[set[str] | None]:
+    def permissions(self, case: Case) -> list[set[str] | None]:
         """Return what each login of the case may do, or None for a refused one."""
         created = []
         for kind, body in case.objects():

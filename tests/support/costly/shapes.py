@@ -77,7 +77,7 @@ class Shape:
         """Return a small valid value. Strings differ by `number`."""
         raise NotImplementedError
 
-    def variants(self, outer: tuple["Shape", ...] = ()) -> Variants:
+    def variants(self, outer: tuple[Shape, ...] = ()) -> Variants:
         """Yield each costly value by name. `outer` has the enclosing records, which ends a recursion."""
         raise NotImplementedError
 

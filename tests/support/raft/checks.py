@@ -31,7 +31,7 @@ class Checks:
         self._commit: dict[tuple[ServerId, int], Index] = {}
         self._term: dict[tuple[ServerId, int], Term] = {}
 
-    def after_step(self, server: "RaftServer") -> None:
+    def after_step(self, server: RaftServer) -> None:
         r = server.raft.replica
         log = r.log
         assert log.durable <= log.last, f"{server.id}: durable {log.durable} beyond last {log.last}"
@@ -50,7 +50,7 @@ class Checks:
         self._committed_prefix(server)
         self._disk_agrees(server)
 
-    def _committed_prefix(self, server: "RaftServer") -> None:
+    def _committed_prefix(self, server: RaftServer) -> None:
         """Check that the commit index never decreases, and that all servers commit the same entries."""
         log = server.raft.replica.log
         before = self._commit.get((server.id, server.boot), log.base_index)
@@ -65,7 +65,7 @@ class Checks:
                 for term in self._elected:
                     self._leader_completeness(term, index)
 
-    def _leader_log(self, server: "RaftServer") -> None:
+    def _leader_log(self, server: RaftServer) -> None:
         """Check a new leader's log for completeness, and that a leader only appends to its log."""
         r = server.replica
         if r.term not in self._elected:
@@ -83,7 +83,7 @@ class Checks:
             known, _ = self.committed[index]
             assert log.get(index) == known, f"the leader of term {term} lacks entry {index}, which was committed"
 
-    def _log_matching(self, server: "RaftServer") -> None:
+    def _log_matching(self, server: RaftServer) -> None:
         """Check that logs with an entry of the same index and term are equal up to that entry."""
         log, known = server.replica.log, self._logs.setdefault((server.id, server.boot), {})
         for index in range(log.last, log.first - 1, -1):
@@ -95,14 +95,14 @@ class Checks:
                 break  # this entry and all earlier ones were compared before
             known[index] = term
 
-    def _disk_agrees(self, server: "RaftServer") -> None:
+    def _disk_agrees(self, server: RaftServer) -> None:
         """Check that the entry which the core believes to be durable is on the disk."""
         log = server.raft.replica.log
         if log.durable > server.disk.base.index and log.durable > log.base_index:
             on_disk, in_memory = server.disk.term(log.durable), log.term(log.durable)
             assert on_disk == in_memory, f"{server.id}: durable {log.durable}: disk {on_disk}, memory {in_memory}"
 
-    def pair(self, leader: "RaftServer", follower: "RaftServer") -> None:
+    def pair(self, leader: RaftServer, follower: RaftServer) -> None:
         """Check that 0 <= match < next, and that the follower's disk has the leader's entry at `match`."""
         leading = leader.raft.replica.leading
         progress = leading.peers.get(follower.id) if leading else None
@@ -115,7 +115,7 @@ class Checks:
         theirs = follower.disk.term(progress.match)
         assert theirs == mine, f"{leader.id} has {follower.id} at {progress.match}: terms {mine} and {theirs}"
 
-    def sending(self, server: "RaftServer", message: RaftMessage) -> None:
+    def sending(self, server: RaftServer, message: RaftMessage) -> None:
         """Check that a message depends only on durable state (docs/dev/rules.md, "What waits for the disk")."""
         disk = server.disk
         match message:

@@ -13,7 +13,7 @@ and time stands still until it is advanced. `settle` delivers and persists until
 
 import random
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -40,7 +40,6 @@ __all__ = [
     "with_leader",
 ]
 
-M = TypeVar("M")
 T = RaftSettings().election_timeout
 """The default election timeout, in which the tests measure time."""
 START = 100.0
@@ -211,7 +210,7 @@ class RaftCluster:
             if isinstance(message, kind) and sender in (None, message.sender) and receiver in (None, message.receiver)
         ]
 
-    def sent(self, kind: type[M], sender: str | None = None, receiver: str | None = None) -> list[M]:
+    def sent[M](self, kind: type[M], sender: str | None = None, receiver: str | None = None) -> list[M]:
         """Return the same as `pending`, typed for one kind of message."""
         return [message for message in self.pending(kind, sender, receiver) if isinstance(message, kind)]
 

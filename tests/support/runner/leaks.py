@@ -54,7 +54,7 @@ def _stat(process: int, thread: int) -> tuple[str, str]:
     """Return the thread's name and state, which are empty if it has exited."""
     try:
         text = Path(f"/proc/{process}/task/{thread}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "", ""
     name, _, rest = text.partition("(")[2].rpartition(")")
     return name, rest.split()[0]

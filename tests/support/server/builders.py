@@ -1,7 +1,7 @@
 """Builders for the identities, settings and messages that the server's tests use."""
 
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -14,10 +14,8 @@ from coordd.resolver.hosts import Resolver
 from coordd.server.settings import ServerSettings
 from coordd.types import ServerId, make_server_id, server_name
 
-T = TypeVar("T")
 
-
-def expect(kind: type[T], value: object) -> T:
+def expect[T](kind: type[T], value: object) -> T:
     """Assert that a value has this type, and return it."""
     assert isinstance(value, kind), value
     return value

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -104,7 +104,6 @@ from tests.support.server import builders
 from tests.support.state.empty import open_state
 
 KEY = builders.key
-T = TypeVar("T")
 IDLE: Any = SimpleNamespace(run_once=lambda now: None)
 """Replaces the handshake, the bootstrap protocol or the discovery of servers."""
 
@@ -395,7 +394,7 @@ class NodeHarness:
     def last_index(self) -> Index:
         return self.node.raft.replica.log.last
 
-    def sent(self, kind: type[T]) -> list[T]:
+    def sent[T](self, kind: type[T]) -> list[T]:
         """Return the messages of this type that no peer has received yet."""
         return [message for message in self.links.sent if isinstance(message, kind)]
 

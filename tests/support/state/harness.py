@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 from weakref import WeakSet
 
 import msgspec
@@ -29,7 +29,6 @@ LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 CONFIGURATION = Configuration(
     "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
 )
-T = TypeVar("T")
 
 
 def entry(
@@ -52,7 +51,7 @@ class StateHarness:
     Commands get the next index, and the values of the attributes `term`, `time` and `author`.
     """
 
-    opened: ClassVar[WeakSet["StateHarness"]] = WeakSet()
+    opened: ClassVar[WeakSet[StateHarness]] = WeakSet()
 
     def __init__(self, path: str = ":memory:", limits: Limits | None = None, level: int = levels.FIRST) -> None:
         self.opened.add(self)
@@ -130,7 +129,7 @@ class StateHarness:
     def value(self, query: Query, authorizer: Authorizer = ALLOW_ALL) -> QueryResult:
         return self.ask(query, authorizer).value
 
-    def get(self, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
+    def get[T](self, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
         """Run a query, and assert that its result has the type `kind`."""
         return result_of(self.machine, kind, query, authorizer)
 
@@ -169,7 +168,7 @@ class StateHarness:
         self.machine.close()
 
 
-def result_of(machine: Machine, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
+def result_of[T](machine: Machine, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
     value = machine.query(query, authorizer).value
     assert isinstance(value, kind), value
     return value

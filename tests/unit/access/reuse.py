@@ -3,12 +3,10 @@ matrix read, or are denied."""
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import Generic, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Self
 
 
-class Reused(Generic[T]):
+class Reused[T]:
     """`state` returns a value that changes with each effect of a request."""
 
     def __init__(self, start: Callable[[], AbstractAsyncContextManager[T]], state: Callable[[T], object]) -> None:

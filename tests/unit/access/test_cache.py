@@ -53,10 +53,7 @@ def test_tokens_with_the_same_rules_keep_their_own_accessor() -> None:
 def clear_interpreter_caches() -> None:
     """Empty Python's free lists and attribute cache, whose sizes vary from run to run."""
     gc.collect()
-    if sys.version_info >= (3, 13):
-        sys._clear_internal_caches()
-    else:
-        sys._clear_type_cache()
+    sys._clear_internal_caches()
 
 
 @pytest.mark.parametrize("rule_count", [0, 1, 200])

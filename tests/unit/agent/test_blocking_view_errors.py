@@ -34,7 +34,7 @@ def fail_subscriptions(cluster: UnitCluster, error: RequestError, times: float =
     return attempts
 
 
-async def start_query(cluster: UnitCluster) -> "asyncio.Task[Any]":
+async def start_query(cluster: UnitCluster) -> asyncio.Task[Any]:
     """Enable the history, and start a blocking query for the next write."""
     await cluster.apply(SetHistory())
     current = await cluster.agent_client.read(ListKvEvents("a", "b", AFTER_ALL_REVISIONS))

@@ -85,8 +85,7 @@ def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server:
             http.wait()
             wait_for(lambda: resolve(h1) == ["NXDOMAIN"])
             assert h1.metrics()["checks_critical"] == 1
-            # Python 3.15 with the newest dependencies takes about a quarter more than 3.11.
-            assert h1.metrics()["memory_bytes"] < (60 if sys.version_info < (3, 15) else 75) * 1024 * 1024
+            assert h1.metrics()["memory_bytes"] < 75 * 1024 * 1024
     finally:
         http.kill()
         http.wait()

@@ -42,7 +42,7 @@ async def read(requests: Requests, index: int = 0, consistency: Consistency = "d
     return result
 
 
-async def woken(task: "asyncio.Task[ReadResult]") -> ReadResult:
+async def woken(task: asyncio.Task[ReadResult]) -> ReadResult:
     """Return the result of a blocking query that must not run into its `wait`."""
     return await asyncio.wait_for(task, WAIT_MS / 2000)
 

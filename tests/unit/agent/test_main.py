@@ -279,7 +279,7 @@ def test_inaccessible_data_directory_exits_with_3(agent: AgentProcess) -> None:
         text = agent.config.read_text().replace('"data"', f'"{data}"')
         config.write_text(text.replace('services_dir = "services.d"\n', ""))
         # The interpreter's files may be unreadable for that user, so import the modules first.
-        # Since Python 3.15, tomllib imports a part of itself when it parses a number.
+        # tomllib imports a part of itself when it parses a number.
         loaded = "import os, shutil, sys, tomllib, coordd_agent.agent, uvloop; from coordd_agent.main import main; "
         code = loaded + "tomllib.loads('number = 1.5'); os.setuid(65534); sys.exit(main())"
         command = [sys.executable, "-c", code, "--config", str(config)]

@@ -16,4 +16,6 @@ def test_change_of_the_lag_without_a_note_is_taken_from_the_batches(lags: tuple[
     stamps = {101 * number * SECOND: lag * SECOND for number, lag in enumerate(lags, start=1)}
     batches = [Batch(lag, [(1, encode_command(CommandHeader(stamp), b""))]) for stamp, lag in stamps.items()]
     dating = Dating(ClockRow(0, 1, 100 * SECOND))
-    assert list(map(dating.times, batches, [*batches[1:], None])) == [[stamp + lag] for stamp, lag in stamps.items()]
+    assert list(map(dating.times, batches, [*batches[1:], None], strict=True)) == [
+        [stamp + lag] for stamp, lag in stamps.items()
+    ]

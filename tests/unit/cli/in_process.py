@@ -47,7 +47,7 @@ def is_possible(arguments: Sequence[str], environment: Mapping[str, str]) -> boo
     )
 
 
-def run(arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes) -> "subprocess.CompletedProcess[str]":
+def run(arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes) -> subprocess.CompletedProcess[str]:
     """Run a command like `fork_server.run`."""
     with ExitStack() as stack:
         files = {name: stack.enter_context(TemporaryFile()) for name in ("stdin", "stdout", "stderr")}

@@ -119,7 +119,7 @@ def small_cluster(path: Path | None = None) -> Iterator[SmallCluster]:
         cluster.stop()
 
 
-def coordctl(*arguments: str, environment: Mapping[str, str], stdin: bytes = b"") -> "subprocess.CompletedProcess[str]":
+def coordctl(*arguments: str, environment: Mapping[str, str], stdin: bytes = b"") -> subprocess.CompletedProcess[str]:
     """Run coordctl until it exits. Output that is not valid UTF-8 keeps its bytes as surrogates."""
     if in_process.is_possible(arguments, environment):
         return in_process.run(arguments, environment, stdin)

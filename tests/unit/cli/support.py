@@ -22,7 +22,7 @@ class Cli:
     environment: Mapping[str, str]
     options: Sequence[str] = ()
 
-    def run(self, *arguments: str, stdin: bytes = b"") -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[str]:
         return coordctl(*self.options, *arguments, environment=self.environment, stdin=stdin)
 
     def __call__(self, *arguments: str, status: int = 0, stdin: bytes = b"") -> str:
@@ -41,7 +41,7 @@ class Cli:
 @contextmanager
 def running(
     environment: dict[str, str], directory: Path, *arguments: str, out: Path | None = None
-) -> Iterator[tuple[Path, "subprocess.Popen[bytes]"]]:
+) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     """Run a command that must not exit during the block. Yield the file with its standard error, and the process."""
     stderr = directory / "stderr"
     with stderr.open("wb") as errors, (out or directory / "out").open("wb") as output:

@@ -248,7 +248,7 @@ def test_exit_codes(cli: Cli, server: SmallCluster, code: str, status: int) -> N
     assert error["text"].startswith("because")
 
 
-def with_short_timeout(*arguments: str, environment: Environment) -> "subprocess.CompletedProcess[str]":
+def with_short_timeout(*arguments: str, environment: Environment) -> subprocess.CompletedProcess[str]:
     """Run coordctl with a short timeout, and with longer ones if a busy machine gave no response at all."""
     for seconds in ("0.5", "5"):
         done = coordctl("--timeout", seconds, *arguments, environment=environment)

@@ -187,7 +187,7 @@ class Proxy:
                     )
                     if self.framing in ("until close", "closes silently"):
                         return
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             self.open -= 1

@@ -163,7 +163,7 @@ def test_view_from_rules_that_were_restored_does_not_empty_the_cache(monkeypatch
 
 
 def test_child_that_cannot_start_a_thread_reads_the_inherited_values() -> None:
-    """Python 3.12 starts no thread in an exit handler."""
+    """A process may have reached its limit on threads."""
     with (
         KvCache(Client(view(limit=b"10")), "app/") as cache,
         patch.object(os, "getpid", return_value=os.getpid() + 1),

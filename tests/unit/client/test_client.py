@@ -414,7 +414,7 @@ def test_abandoning_a_refused_call_is_harmless(monkeypatch: pytest.MonkeyPatch) 
         assert client.kv_get("k") == PAIR
 
 
-def completes(future: "concurrent.futures.Future[Any]") -> bool:
+def completes(future: concurrent.futures.Future[Any]) -> bool:
     """Return whether `concurrent.futures.wait` sees the future as done, which needs a notification."""
     return future in concurrent.futures.wait([future], timeout=60).done
 

@@ -46,7 +46,7 @@ def interrupt(work: Callable[[], object], point: int) -> int:
         if event == "call" and (frame.f_lasti > 8 or (frame.f_back and frame.f_back.f_globals is globals())):
             return  # a generator is resumed or closed, or the library has not run its first instruction
         if event == "c_return" and function.__name__ == "__enter__":
-            return  # no handler runs as a `with` block begins, except by a bug of Python 3.14 (CPython issue 148874)
+            return  # no handler runs as a `with` block begins
         if frame.f_code.co_name != "<genexpr>" and (passed := passed + 1) == point:
             raise KeyboardInterrupt
 

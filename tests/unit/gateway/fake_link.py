@@ -21,7 +21,7 @@ def view(index: int, value: bytes = b"1") -> View:
 class FakeLink:
     """A `WanLink` whose remote end the test controls."""
 
-    instances: ClassVar[list["FakeLink"]] = []
+    instances: ClassVar[list[FakeLink]] = []
     """Keeps a replaced cache's tasks alive until their event loop cancels them."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class FakeLink:
     async def settled(self, budget: float) -> None:
         pass
 
-    async def unless_down(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
+    async def unless_down(self, reply: asyncio.Future[Any], *, has_effect: bool) -> Any:
         return await reply
 
     async def send(self, item: View | CoorddError, number: int = -1) -> None:

@@ -54,7 +54,7 @@ class FakeRemote:
         self.relayed: list[Body] = []
         self.open: list[asyncio.Future[ReplyBody]] = []
 
-    def __call__(self, servers: Any, **options: Any) -> "FakeRemote":
+    def __call__(self, servers: Any, **options: Any) -> FakeRemote:
         return self
 
     async def ask(self, request: ClientRequest[Any]) -> ReplyBody:
@@ -64,15 +64,15 @@ class FakeRemote:
         server = ServerInfo(ServerId("n1"), "", "10.2.0.9:8311", "n" * 40, True, True, client_name="s1.lan:8311")
         return Servers(self.cluster, "dc2", (server,))
 
-    def send(self, body: Body, **options: Any) -> "asyncio.Future[ReplyBody]":
+    def send(self, body: Body, **options: Any) -> asyncio.Future[ReplyBody]:
         self.deduplicated.append(body)
         return self._begin()
 
-    def start(self, request: ClientRequest[Any]) -> "asyncio.Future[ReplyBody]":
+    def start(self, request: ClientRequest[Any]) -> asyncio.Future[ReplyBody]:
         self.relayed.append(request.body)
         return self._begin()
 
-    def _begin(self) -> "asyncio.Future[ReplyBody]":
+    def _begin(self) -> asyncio.Future[ReplyBody]:
         self.open.append(asyncio.get_running_loop().create_future())
         return self.open[-1]
 
@@ -96,7 +96,7 @@ async def link(remote: FakeRemote) -> AsyncIterator[WanLink]:
     link.close()
 
 
-async def failure(work: "asyncio.Future[Any]") -> type[CoorddError]:
+async def failure(work: asyncio.Future[Any]) -> type[CoorddError]:
     with pytest.raises(CoorddError) as raised:
         await asyncio.wait_for(work, 60)
     return type(raised.value)

@@ -466,7 +466,7 @@ def _copy_chunk(here: StateHarness, there: StateHarness, source: str) -> None:
     try:
         if not info(here, PREFIX).in_charge:
             here.run(CopyKeys(PREFIX, source, part(here, there, PREFIX)))
-    except (ValueError, ConflictError, MovedError):  # It does not follow the prefix, or may not read it.
+    except ValueError, ConflictError, MovedError:  # It does not follow the prefix, or may not read it.
         pass
 
 

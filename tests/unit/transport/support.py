@@ -3,14 +3,11 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from coordd.transport.security import Gate
 from coordd.transport.sockets import Context, close_context, open_context
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
-
-T = TypeVar("T")
 
 
 def own_address() -> str:
@@ -18,7 +15,7 @@ def own_address() -> str:
     return f"127.0.0.1:{own_ports(1)[0]}"
 
 
-def collect(receive: Callable[[], list[T]], count: int = 1) -> list[T]:
+def collect[T](receive: Callable[[], list[T]], count: int = 1) -> list[T]:
     """Call `receive` until it has returned `count` items in all."""
     items: list[T] = []
 

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import TypeVar
 
 import pytest
 import zmq
@@ -29,8 +28,6 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(52, b"\0")
 METADATA = 95
 """ZMQ_METADATA, which adds a property to the handshake."""
 
-T = TypeVar("T", ClientSocket, PeerSockets, Connection, Socket, socket.socket)
-
 
 class GuardedServer:
     """A gate with these limits, and a context for its clients."""
@@ -43,7 +40,7 @@ class GuardedServer:
         stack.callback(self.gate.close)
         self.clients = self.own(ClientSocket.on_network(self.context, PAIR, ANY_PORT, self.gate))
 
-    def own(self, opened: T) -> T:
+    def own[T: (ClientSocket, PeerSockets, Connection, Socket, socket.socket)](self, opened: T) -> T:
         return self._stack.enter_context(closing(opened))
 
     @property

@@ -29,7 +29,7 @@ class PeerEndpoint:
         self.peers = PeerSockets(self.context, self.pair, bind_address or own_address(), self.gate)
         self.messages: list[tuple[str, bytes]] = []
 
-    def knows(self, server: ServerId, other: "PeerEndpoint") -> None:
+    def knows(self, server: ServerId, other: PeerEndpoint) -> None:
         self.gate.accept([other.pair.public])
         self.peers.set_peers({server: (other.peers.address, other.pair.public)})
 

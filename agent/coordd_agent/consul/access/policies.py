@@ -6,7 +6,6 @@ import re
 import uuid
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY, TEMPLATES, Template, as_hcl, builtin
@@ -46,8 +45,6 @@ from coordd_agent.consul.access.shared import (
 )
 from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
-
-T = TypeVar("T")
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _MAX_NAME = {"Policy": 128, "Role": 256}
@@ -213,7 +210,7 @@ async def _set_policy(
     return Answer(policy_document(stored), size=len(given.rules) if len(given.rules) > LARGE_LENGTH else 0)
 
 
-async def _run_translation(translate: Callable[[], T], rules: str) -> T:
+async def _run_translation[T](translate: Callable[[], T], rules: str) -> T:
     if len(rules) <= LARGE_LENGTH:
         return translate()
     return await asyncio.get_running_loop().run_in_executor(_translator, translate)

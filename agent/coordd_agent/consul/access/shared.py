@@ -5,7 +5,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -27,9 +27,6 @@ from coordd_agent.consul.access.schemas import (
 )
 from coordd_agent.consul.endpoint import Access, Answer, Request
 from coordd_agent.httpserver.errors import HttpError
-
-T = TypeVar("T")
-Hashed = TypeVar("Hashed", AclPolicy, AclRole, AclToken)
 
 NOT_FOUND = "ACL not found"
 
@@ -53,7 +50,7 @@ its errors."""
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
-def body(request: Request, shape: type[T], what: str) -> T:
+def body[T](request: Request, shape: type[T], what: str) -> T:
     return request.decoded(shape, f"Bad request: {what} decoding failed")
 
 
@@ -66,10 +63,7 @@ class _Named(Protocol):
     def name(self) -> str: ...
 
 
-Named = TypeVar("Named", bound=_Named)
-
-
-def named(candidates: Iterable[Named], name: str) -> Named | None:
+def named[Named: _Named](candidates: Iterable[Named], name: str) -> Named | None:
     """Return the policy or role with this name, without regard to case. If several names differ
     only in case, as older ones may, the exact one wins."""
     alike = [candidate for candidate in candidates if candidate.name.lower() == name.lower()]
@@ -219,7 +213,7 @@ def links_document(ids: Iterable[str], names: Iterable[str]) -> tuple[AclLink, .
     return tuple(AclLink(link_id, name) for link_id, name in zip(ids, names, strict=True))
 
 
-def with_hash(document: Hashed) -> Hashed:
+def with_hash[Hashed: (AclPolicy, AclRole, AclToken)](document: Hashed) -> Hashed:
     """Set the hash of the editable fields, which clients use to detect changes."""
     shown = msgspec.to_builtins(document)
     content = msgspec.json.encode({name: value for name, value in shown.items() if name not in _NOT_HASHED})

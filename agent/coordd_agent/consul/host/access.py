@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 from coordd.errors import CoorddError
 from coordd.messages.check import CheckSpec
@@ -13,8 +12,6 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_checks import ConsulCheck
 from coordd_agent.services.consul_definitions import REQUEST_ALIASES, ConsulService
 from coordd_agent.services.registrar import Change
-
-T = TypeVar("T", ConsulService, ConsulCheck)
 
 READ = Access("agent", "agent")
 BY_SERVICE = Access("anybody", why="the endpoint looks up the service, then authorizes against it")
@@ -26,7 +23,7 @@ _NO_SCRIPTS = (
 """Consul's text, which clients may match on, followed by coordd's setting."""
 
 
-def definition(request: Request, shape: type[T]) -> T:
+def definition[T: (ConsulService, ConsulCheck)](request: Request, shape: type[T]) -> T:
     """Decode the service or check in the request's body. Raises: HttpError."""
     return request.decoded(shape, aliases=REQUEST_ALIASES)
 

@@ -36,7 +36,7 @@ async def _servers(request: Request) -> Answer:
     try:
         async with asyncio.timeout(_LEADER_S):
             return await _status_from_leader(request)
-    except (NoLeaderError, TimedOutError, TimeoutError):
+    except NoLeaderError, TimedOutError, TimeoutError:
         return await _without_leader(request)
 
 
@@ -104,7 +104,7 @@ async def _health(request: Request) -> ClusterHealth:
     try:
         async with asyncio.timeout(_LEADER_S / 2):  # the client retries while the leader is busy
             return await request.cluster.ask(HealthRequest(), ClusterHealth)
-    except (BusyError, NoLeaderError, TimeoutError):
+    except BusyError, NoLeaderError, TimeoutError:
         return ClusterHealth(healthy=False, failure_tolerance=0, servers=())
 
 

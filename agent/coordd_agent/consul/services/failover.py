@@ -52,7 +52,7 @@ async def joined_names(request: Request) -> tuple[str, ...]:
     try:
         async with asyncio.timeout(_STANDALONE_WAIT_S if is_standalone else None):
             names: object = (await _read(request, JoinedNames(), "")).value  # no server checks a token for this query
-    except (CoorddError, TimeoutError):
+    except CoorddError, TimeoutError:
         if not is_standalone:
             raise
         names = ()
@@ -123,5 +123,5 @@ async def _try_read(
     try:
         async with asyncio.timeout(timeout_s):
             return await _read(request, query, token)
-    except (CoorddError, TimeoutError):
+    except CoorddError, TimeoutError:
         return None

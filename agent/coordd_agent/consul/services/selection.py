@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from coordd.client.request_types import expect
 from coordd.messages.command import ServiceDefinition
@@ -30,7 +30,6 @@ TAG = Parameter("tag", "Only instances with this tag", repeated=True)
 
 _AT_ONCE = 16
 
-T = TypeVar("T")
 
 Order: TypeAlias = Callable[[list[Any], Callable[[Any], str]], Json]
 """Sorts items. The second argument returns the node of an item."""
@@ -90,7 +89,7 @@ def node_meta(request: Request) -> dict[str, str]:
     return {key: value for key, _, value in pairs}
 
 
-def unless_peer(request: Request, items: Iterable[T]) -> Iterable[T]:
+def unless_peer[T](request: Request, items: Iterable[T]) -> Iterable[T]:
     """Return this cluster's items, or none if the request has `peer=`: coordd imports nothing from peers."""
     return () if request.first("peer") else items
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 from urllib.parse import quote
 
 import msgspec
@@ -65,8 +65,6 @@ _PREFIX = struct.Struct(">BI")
 """Precedes each message: whether it is compressed, and its size."""
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UNKNOWN_METHOD = Method(name="", path="", request="", run=None)
-
-T = TypeVar("T")
 
 
 class Calls:
@@ -244,7 +242,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         if not await health.has_leader():
             raise NO_LEADER()
 
-    def _on_leader_lost(self, lost: "asyncio.Task[None]") -> None:
+    def _on_leader_lost(self, lost: asyncio.Task[None]) -> None:
         if not lost.cancelled() and (task := self._task) is not None:
             self._end(NO_LEADER())
             task.cancel()
@@ -365,7 +363,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         except Exception as error:
             self.continue_in_task(partial(_raise, [error]))
 
-    def callback(self, step: Callable[[FastCall, Caller, Message, T], None]) -> Callable[[T], None]:
+    def callback[T](self, step: Callable[[FastCall, Caller, Message, T], None]) -> Callable[[T], None]:
         reference = weakref.ref(self)  # a cancelled call no longer counts against the memory quota
 
         def run_step(result: T) -> None:

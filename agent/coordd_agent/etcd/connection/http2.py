@@ -94,8 +94,8 @@ class Http2(asyncio.Protocol):
         self,
         on_request: Callable[[Stream], Receiver],
         idle_s: float,
-        on_begin: Callable[["Http2"], None] = lambda connection: None,
-        on_end: Callable[["Http2"], None] = lambda connection: None,
+        on_begin: Callable[[Http2], None] = lambda connection: None,
+        on_end: Callable[[Http2], None] = lambda connection: None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.address = self.host = self.user = ""

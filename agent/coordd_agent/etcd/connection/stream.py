@@ -75,32 +75,32 @@ class Connection(Protocol):
 
     def write(self, data: bytes) -> None: ...
 
-    def complete(self, stream: "Stream", data: bytes) -> None:
+    def complete(self, stream: Stream, data: bytes) -> None:
         """Send the final frames of a stream, and remove the stream."""
         ...
 
-    def finish(self, stream: "Stream") -> None: ...
+    def finish(self, stream: Stream) -> None: ...
 
-    def may_upload(self, stream: "Stream") -> bool:
+    def may_upload(self, stream: Stream) -> bool:
         """Return whether a unary request may get a window update. If not, the connection calls
         `replenish_window` later."""
         ...
 
-    def add_backlog(self, stream: "Stream", size: int) -> None:
+    def add_backlog(self, stream: Stream, size: int) -> None:
         """Count a complete request that will end without further input from the client. The
         connection stops reading while it has too many of these."""
         ...
 
-    def try_acquire_range_slot(self, stream: "Stream") -> bool:
+    def try_acquire_range_slot(self, stream: Stream) -> bool:
         """Like `acquire_range_slot`, but return False if none is free."""
         ...
 
-    def acquire_range_slot(self, stream: "Stream") -> Future[None] | None:
+    def acquire_range_slot(self, stream: Stream) -> Future[None] | None:
         """Take one of the connection's slots for unsent range responses, until the stream ends.
         Return a future to wait for if none is free."""
         ...
 
-    def set_blocked(self, stream: "Stream", *, blocked: bool) -> None:
+    def set_blocked(self, stream: Stream, *, blocked: bool) -> None:
         """Record whether the stream has data that waits for flow control."""
         ...
 

@@ -46,7 +46,7 @@ class Noun(TyperGroup):
         root = ctx.find_root()
         if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
             return root.command.get_command(root, cmd_name)
-        return self.commands[cmd_name] if cmd_name in self.commands else None  # noqa: SIM401 - `get` hides a KeyError of an import
+        return self.commands[cmd_name] if cmd_name in self.commands else None
 
     def list_commands(self, ctx: typer_compat.Context) -> list[str]:
         return list(self.commands)  # typer's method would build them

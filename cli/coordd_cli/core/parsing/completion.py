@@ -65,7 +65,7 @@ def _for_the_line(names: list[str], typed: str) -> list[str]:
     return [typed + shlex.quote(rest) if (rest := name.removeprefix(typed)) else name for name in names]
 
 
-def _names(query: "Callable[[str], Query]", names: Callable[[Any], Iterable[str]]) -> Complete:
+def _names(query: Callable[[str], Query], names: Callable[[Any], Iterable[str]]) -> Complete:
     """Make a completion from a query and the names in its result."""
     return _complete(lambda call, typed: names(call.link.client.read(query(typed), consistency="stale").value))
 

@@ -94,7 +94,7 @@ def pairs(strings: Iterable[str]) -> dict[str, str]:
     return result
 
 
-def parse_fence(text: str) -> "Fence":
+def parse_fence(text: str) -> Fence:
     """Convert `NAME:TOKEN`, where the name itself may contain colons. For typer's `parser`."""
     from coordd.messages.command import Fence  # `coordctl --help` needs no messages
 

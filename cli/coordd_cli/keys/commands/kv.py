@@ -174,7 +174,7 @@ def _count_for_message(call: Call, key: str, *, recurse: bool) -> int | None:
         if recurse and (call.render.json or sys.stderr.isatty()):
             return _count(call, key)
         return int(any(call.link.key_pages(key))) if recurse else len(call.link.read(KvGet(key), KvPairs).pairs)
-    except (BusyError, TimedOutError):
+    except BusyError, TimedOutError:
         return None
 
 

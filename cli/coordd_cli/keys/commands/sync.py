@@ -75,7 +75,7 @@ def sync(
         raise typer.Exit(ExitCode.DIFFERENT)
 
 
-def _apply(call: Call, prefix: str, transactions: "list[list[SyncChange]]") -> list[int]:
+def _apply(call: Call, prefix: str, transactions: list[list[SyncChange]]) -> list[int]:
     """Return the indexes of the transactions. After a partial failure, report how to undo the committed ones."""
     from coordd_cli.keys.sync import cluster
 
@@ -95,13 +95,13 @@ def _apply(call: Call, prefix: str, transactions: "list[list[SyncChange]]") -> l
     return indexes
 
 
-def _undo_advice(call: Call, prefix: str, transactions: "list[list[SyncChange]]", indexes: list[int]) -> str:
+def _undo_advice(call: Call, prefix: str, transactions: list[list[SyncChange]], indexes: list[int]) -> str:
     from coordd_cli.keys.sync.undo_advice import undo_advice
 
     return undo_advice(call.link, call.settings.datacenter, prefix, list(zip(indexes, transactions, strict=False)))
 
 
-def _refuse_pruning_empty_directories(path: str, source: "SyncSource", prefix: str, plan: "SyncPlan") -> None:
+def _refuse_pruning_empty_directories(path: str, source: SyncSource, prefix: str, plan: SyncPlan) -> None:
     for change in plan.changes:
         if change.new is None and (directory := source.empty_directory_above(change.key.removeprefix(prefix))):
             raise UsageError(
@@ -111,7 +111,7 @@ def _refuse_pruning_empty_directories(path: str, source: "SyncSource", prefix: s
             )
 
 
-def _note_kept(call: Call, path: str, plan: "SyncPlan", hidden: set[str], *, prune: bool) -> None:
+def _note_kept(call: Call, path: str, plan: SyncPlan, hidden: set[str], *, prune: bool) -> None:
     if others := [key for key in plan.kept if key not in hidden]:
         reason = "they belong to a session, lease or lock" if prune else "no --prune"
         call.render.note(f"keys that are not in {path} are kept ({reason}): {shortened(', '.join(others))}")
@@ -121,7 +121,7 @@ def _note_kept(call: Call, path: str, plan: "SyncPlan", hidden: set[str], *, pru
         )
 
 
-def _show(call: Call, prefix: str, plan: "SyncPlan", transactions: int, *, applied: bool) -> None:
+def _show(call: Call, prefix: str, plan: SyncPlan, transactions: int, *, applied: bool) -> None:
     from coordd_cli.keys.sync.diff import change_document, change_lines, summary
 
     if call.render.json:

@@ -24,7 +24,7 @@ _MAX_NAMED = 200
 
 _WORD = re.compile(r"""(?=["'])(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\])+(?!\S)|\S+""", re.DOTALL)
 """One word of a step. One in quotes ends as in a shell, any other at the next blank."""
-_QUOTED = re.compile(r"""'([^']*)'|"((?:\\.|[^"\\]|(?!))*+)"|\\(.)|(['"\\])""", re.DOTALL)
+_QUOTED = re.compile(r"""'([^']*)'|"((?:\\.|[^"\\])*+)"|\\(.)|(['"\\])""", re.DOTALL)
 _ESCAPED = re.compile(r"\\[^\w\s\\]")
 """A backslash that a shell would remove, but that a regular expression needs."""
 

@@ -224,7 +224,7 @@ def undo(
         )
 
 
-def _show(call: Call, planned: "Undo", transactions: int, *, applied: bool) -> None:
+def _show(call: Call, planned: Undo, transactions: int, *, applied: bool) -> None:
     from coordd_cli.keys.sync.diff import change_document, change_lines, summary
 
     plan = planned.plan

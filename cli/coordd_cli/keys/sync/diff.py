@@ -73,7 +73,7 @@ def _unified_diff(old: list[str], new: list[str]) -> Iterator[str]:
                 yield from (f" {_shortened(line)}" for line in removed)
                 continue
             if len(removed) == len(added):
-                pairs = list(map(_shortened_pair, removed, added))
+                pairs = list(map(_shortened_pair, removed, added, strict=True))
                 removed, added = [line for line, _ in pairs], [line for _, line in pairs]
             yield from (f"-{line}" for line in removed)
             yield from (f"+{line}" for line in added)

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from coordd.processes.advice import shell_command
 from coordd_cli.core import progress
 from coordd_cli.core.connect import Link
 from coordd_cli.keys import hidden_keys, leading_slash
-
-T = TypeVar("T")
 
 _ADVICE_TIMEOUT_S = 2.0
 
@@ -78,7 +76,7 @@ def read_replaced(link: Link, versions: Iterable[KeyVersion]) -> list[KvPair]:
         return [pair for key in progress.counted(keys) for pair in link.read(KvGet(key), KvPairs, "default").pairs]
 
 
-def read_for_advice(link: Link, query: Query, kind: type[T]) -> T:
+def read_for_advice[T](link: Link, query: Query, kind: type[T]) -> T:
     """Read with a short timeout, because only advice depends on the result."""
     return expect(link.client.ask(request_types.read(query, timeout=_ADVICE_TIMEOUT_S)).value, kind)
 

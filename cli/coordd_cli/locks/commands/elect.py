@@ -54,7 +54,7 @@ def elect(
 
     warn_if_consul_differs(call, name)
 
-    def create(left: float | None) -> "Election":
+    def create(left: float | None) -> Election:
         proclaimed, purpose = value or f"{socket.gethostname()}:{os.getpid()}", value[:512] or "leads"
         return call.link.client.election(name, proclaimed, ttl=ttl / 1000, wait=left, purpose=purpose)
 
@@ -85,7 +85,7 @@ def _refuse_etcd(call: Call, name: str) -> None:
             raise NotFoundError(f"an etcd client leads {name!r}: see `{listen}`")
 
 
-def _print(call: Call, name: str, leader: "Leader | None") -> None:
+def _print(call: Call, name: str, leader: Leader | None) -> None:
     facts: Document = {"election": name, "leader": None, "session": ""}
     if leader is not None:
         facts |= {**text_or_base64("leader", leader.value), "session": leader.session}

@@ -207,7 +207,7 @@ def run(
     warn_if_consul_differs(call, name, *(also or ()))
     purpose = purpose or (once or "")[:512]
 
-    def create(left: float | None) -> "Lock":
+    def create(left: float | None) -> Lock:
         if also:
             wanted = [WantedLock(lock_name, shared) for lock_name in (name, *also)]
             return call.link.client.locks(wanted, ttl=ttl / 1000, wait=left, purpose=purpose)

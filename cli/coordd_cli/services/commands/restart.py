@@ -142,7 +142,7 @@ def wait_for_results(call: Call, id_: str) -> None:
         _poll_checks(call, _BlockingHost(call, is_quiet=not sys.stderr.isatty()), id_, WITHIN_S, accepts_failure=True)
 
 
-def _poll_checks(call: Call, host: "_BlockingHost", id_: str, wait_s: float, *, accepts_failure: bool) -> None:
+def _poll_checks(call: Call, host: _BlockingHost, id_: str, wait_s: float, *, accepts_failure: bool) -> None:
     deadline = time.monotonic() + wait_s
     for refresh in (True, False):
         waiting = rolling_restart.repeat(host, PollChecks(id_, refresh, accepts_failure), deadline)
@@ -200,7 +200,7 @@ class _BlockingHost:
 
 
 class _Command:
-    _process: "subprocess.Popen[bytes]"
+    _process: subprocess.Popen[bytes]
 
     def __init__(self, arguments: list[str], *, is_json: bool) -> None:
         self._arguments = arguments

@@ -78,7 +78,7 @@ def template(
     ).run(reload)
 
 
-def _agent_metrics(link: "Link", metric: str) -> "Mapping[str, object]":
+def _agent_metrics(link: Link, metric: str) -> Mapping[str, object]:
     from coordd.messages.client import Info, InfoRequest, Servers, ServersRequest
 
     try:
@@ -114,7 +114,7 @@ def _about_agent(call: Call, once: bool, metric: str) -> str:
 
 
 class _Target:
-    def __init__(self, words: str, about_agent: "Callable[[str], str] | None") -> None:
+    def __init__(self, words: str, about_agent: Callable[[str], str] | None) -> None:
         """Read the template in `words`, IN:OUT. Raises: UsageError, ConfigError."""
         from coordd_cli.watching.templates import ConsulTemplate, Template
 
@@ -157,7 +157,7 @@ class _Target:
             with suppress(OSError):
                 self._due.unlink()
 
-    def write_stream(self, content: bytes, show: "Callable[[bytes], None]") -> bool:
+    def write_stream(self, content: bytes, show: Callable[[bytes], None]) -> bool:
         """Write to an output that is no regular file, unless it got this content last. Return whether it was written."""
         if content == self._written:
             return False
@@ -254,7 +254,7 @@ class _Run:
         self._subscriber.reload()
         self._core.reload([target.template.render for target in self._targets])
 
-    def _write(self, contents: "Sequence[bytes]") -> None:
+    def _write(self, contents: Sequence[bytes]) -> None:
         """Replace all regular files or none. Pipes and devices come last, since they have no rollback."""
         outputs = list(zip(self._targets, contents, strict=True))
         files = {

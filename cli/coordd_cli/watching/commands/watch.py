@@ -188,7 +188,7 @@ class _Watch:
                 time.sleep(seconds)
 
     def _act(
-        self, index: int, changes: "list[ItemChange]", items: list[object], follow: Callable[[], None] = lambda: None
+        self, index: int, changes: list[ItemChange], items: list[object], follow: Callable[[], None] = lambda: None
     ) -> bool:
         """Print the changes, or run the command. `follow` is called regularly while it runs."""
         if not self._arguments:
@@ -208,7 +208,7 @@ class _Watch:
             self._call.render.note(f"{error}, and will be run again")
         return error is None
 
-    def _print(self, index: int, change: "ItemChange") -> None:
+    def _print(self, index: int, change: ItemChange) -> None:
         if self._json:
             line = as_json({"index": index} | msgspec.to_builtins(change))
         else:
@@ -217,7 +217,7 @@ class _Watch:
             line = f"{index} {change.change} {visible(change.id)} {shown}".rstrip()
         print_when_possible(f"{line}\n".encode(sys.stdout.encoding, "backslashreplace"), self._call.render.note)
 
-    def _load(self) -> "Seen":
+    def _load(self) -> Seen:
         from coordd_cli.watching.changes import Seen
 
         if self._state is None:
@@ -236,7 +236,7 @@ class _Watch:
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise ConfigError(f"{self._state} is not a valid state file ({error}); delete it to start over") from error
 
-    def _keep(self, seen: "Seen") -> bool:
+    def _keep(self, seen: Seen) -> bool:
         """Write the file of `--state`, if there is one. Returns False if it can't be written."""
         if self._state is not None and seen != self._kept:
             try:

@@ -43,7 +43,7 @@ def _at(line: int) -> Iterator[None]:
     """Turn any exception into a TemplateError that names the line."""
     try:
         yield
-    except (TemplateError, _Leave):
+    except TemplateError, _Leave:
         raise
     except Exception as error:
         raise TemplateError(f"line {line}: {_describe_error(error)}") from error

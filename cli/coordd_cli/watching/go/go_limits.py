@@ -76,7 +76,7 @@ def _size(value: Any) -> int:
 def _predicted(predict: Callable[..., int], arguments: list[Any]) -> int:
     try:
         return int(predict(*arguments))
-    except (TypeError, AttributeError):  # the function itself reports wrong arguments
+    except TypeError, AttributeError:  # the function itself reports wrong arguments
         return 0
 
 

@@ -19,7 +19,7 @@ from coordd_cli.watching.go.go_values import to_text
 
 _ACTION = re.compile(
     r"""\{\{ (?P<trim>-(?=\s))? (?> \s*+/\*.*?\*/ | (?!\s*+/\*) )
-    (?P<code>(?: "(?:[^"\\]|\\.)*" | `[^`]*` | '(?:[^'\\]|\\.)+' | (?!\s-\}\}|\}\})[^"`'] |(?!))*+)
+    (?P<code>(?: "(?:[^"\\]|\\.)*" | `[^`]*` | '(?:[^'\\]|\\.)+' | (?!\s-\}\}|\}\})[^"`'])*+)
     (?P<after>\s-)? \}\}""",
     re.DOTALL | re.VERBOSE,
 )
@@ -65,14 +65,14 @@ class Name(NamedTuple):
 class Field(NamedTuple):
     """A field of another value, such as `.Address` of `$s` in `$s.Address`."""
 
-    of: "Expression"
+    of: Expression
     name: str
 
 
 class Command(NamedTuple):
     """A value, or a function with its arguments."""
 
-    words: tuple["Expression", ...]
+    words: tuple[Expression, ...]
 
 
 class Pipe(NamedTuple):
@@ -94,8 +94,8 @@ class Block(NamedTuple):
     kind: str
     """`if`, `with` or `range`."""
     head: Action
-    body: tuple["Node", ...]
-    otherwise: tuple["Node", ...]
+    body: tuple[Node, ...]
+    otherwise: tuple[Node, ...]
 
 
 class TemplateCall(NamedTuple):

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote_plus
 
 from coordd_cli.watching.go.addresses import fill_in, interfaces
@@ -39,8 +39,6 @@ from coordd_cli.watching.go.go_values import (
 from coordd_cli.watching.go.go_yaml import to_yaml
 from coordd_cli.watching.go.sprig_functions import SPRIG, merged, pattern
 from coordd_cli.watching.template_errors import UnsetVariableError
-
-K = TypeVar("K")
 
 
 def functions(
@@ -121,7 +119,7 @@ def _by_port(services: Iterable[Mapping[str, Any]]) -> dict[int, list[Any]]:
     return _grouped((service["Port"], service) for service in services or ())
 
 
-def _grouped(pairs: Iterable[tuple[K, Any]]) -> dict[K, list[Any]]:
+def _grouped[K](pairs: Iterable[tuple[K, Any]]) -> dict[K, list[Any]]:
     groups: dict[K, list[Any]] = {}
     for key, value in pairs:
         groups.setdefault(key, []).append(value)

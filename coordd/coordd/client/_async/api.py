@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -76,7 +76,6 @@ from coordd.types import Index
 if TYPE_CHECKING:
     from coordd.client.token_rotation import TokenRotation
 
-T = TypeVar("T")
 
 _MAX_PLAIN_LISTS = 16
 _POLL_S = 1.5
@@ -122,17 +121,17 @@ class AsyncRequests(ABC):
     """Recent lists whose first page, at that index, was enough to wait for any change."""
 
     @property
-    def _token_rotation(self) -> "TokenRotation | None":
+    def _token_rotation(self) -> TokenRotation | None:
         return None
 
     def _reopen(self) -> Any:
         return nullcontext(self)
 
     @abstractmethod
-    async def ask(self, ask: ClientRequest[T]) -> T:
+    async def ask[T](self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result."""
 
-    async def follow(self, steps: Steps[T]) -> T:
+    async def follow[T](self, steps: Steps[T]) -> T:
         """Run a procedure of several requests, such as those in `archives`, and return its result."""
         return await follow_async(steps, self.ask)
 
@@ -330,7 +329,7 @@ class AsyncRequests(ABC):
         version = msgspec.structs.replace(query, only_index=True)
         try:
             changed = (await self.ask(request(version, index=index, wait=_time_until(until)))).index
-        except (ConflictError, InvalidError):  # the version exceeds a server's budget
+        except ConflictError, InvalidError:  # the version exceeds a server's budget
             return await self._poll_list(query, consistency, request, index, until)
         result = await self._read_pages(Pages(query, consistency), request)
         if consistency == "stale":  # the pages may have come from another server, which lags

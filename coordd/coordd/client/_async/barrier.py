@@ -63,18 +63,18 @@ class _Round(msgspec.Struct, frozen=True):
     def unconfirmed(self) -> tuple[str, ...]:
         return tuple(party for party in self.arrived if not self.confirmed.get(party, True))
 
-    def without(self, party: str) -> "_Round":
+    def without(self, party: str) -> _Round:
         arrived = tuple(other for other in self.arrived if other != party)
         confirmed = {other: value for other, value in self.confirmed.items() if other != party}
         return msgspec.structs.replace(self, arrived=arrived, confirmed=confirmed)
 
-    def with_arrival(self, party: str, parties: int) -> "_Round":
+    def with_arrival(self, party: str, parties: int) -> _Round:
         others = self.without(party)
         cleared = dict.fromkeys(others.confirmed, False)
         left_out = tuple(other for other in self.left_out if other != party)
         return _Round(self.round, (*others.arrived, party), parties, cleared, left_out).with_confirmation(party)
 
-    def with_confirmation(self, party: str) -> "_Round":
+    def with_confirmation(self, party: str) -> _Round:
         """Return the round with the party's confirmation, or the next round if that was the last one."""
         then = msgspec.structs.replace(self, confirmed={**self.confirmed, party: True})
         if len(then.arrived) - len(then.unconfirmed) < then.parties:

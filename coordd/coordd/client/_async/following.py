@@ -3,7 +3,6 @@
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from coordd.backoff import Backoff
 from coordd.client import settings
@@ -14,13 +13,11 @@ from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query
 
-T = TypeVar("T")
-
 RATE_LIMIT_WAIT_S = 1.5
 """The lowest rate limit admits one request per second."""
 
 
-async def retry_rate_limited(
+async def retry_rate_limited[T](
     ask: Callable[[ClientRequest[T]], Awaitable[T]],
     request: ClientRequest[T],
     max_wait: float = RATE_LIMIT_WAIT_S,

@@ -51,7 +51,7 @@ class AsyncRenewer:
         """The lost locks that are not in the log yet."""
 
     @property
-    def _mutex(self) -> "threading.Lock":
+    def _mutex(self) -> threading.Lock:
         return self._mutexes.get()
 
     @property

@@ -13,7 +13,7 @@ fails at once while the agent restarts, and any request fails after its timeout 
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from coordd.backoff import RetryPolicy
 from coordd.client._async.shell import sleep
@@ -30,8 +30,6 @@ from coordd.errors import (
     TimedOutError,
     UnknownClientError,
 )
-
-T = TypeVar("T")
 
 Limit: TypeAlias = Callable[[CoorddError], float]
 """Returns the seconds that are left for retries after this error."""
@@ -67,7 +65,7 @@ def for_wait(deadline: float | None, timeout: float) -> Limit:
     return for_timeout(timeout) if deadline is None else for_seconds(deadline - clock())
 
 
-async def retry(status: TaskStatus, limit: Limit, attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](status: TaskStatus, limit: Limit, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call `attempt` until it succeeds, and report the retried errors in `status`. Raises: a
     permanent error, or the last one when `limit` is reached."""
     policy = step_policy()

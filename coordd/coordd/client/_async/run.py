@@ -1,16 +1,14 @@
 """Running a procedure of several requests; see `steps.py`."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coordd.client.recipes.steps import Steps
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 
-T = TypeVar("T")
 
-
-async def follow_async(steps: Steps[T], ask: Callable[[ClientRequest[Any]], Awaitable[Any]]) -> T:
+async def follow_async[T](steps: Steps[T], ask: Callable[[ClientRequest[Any]], Awaitable[Any]]) -> T:
     try:
         wanted = next(steps)
         while True:

@@ -209,7 +209,7 @@ class AsyncShards:
         lock = self._client.lock(f"{self.name}/{shard}", ttl=self._ttl, wait=0)
         try:
             await lock.acquire()
-        except (ConflictError, LockLostError):  # another process still has it, or the grant came too late
+        except ConflictError, LockLostError:  # another process still has it, or the grant came too late
             return
         self._held[shard] = lock
 

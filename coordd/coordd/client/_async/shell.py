@@ -7,7 +7,7 @@ import asyncio
 from asyncio import Event, Future, sleep
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
@@ -32,15 +32,13 @@ __all__ = [
     "wait",
 ]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 IS_ASYNC: bool = True
 
 Worker: TypeAlias = "asyncio.Task[None]"
 """Work in the background."""
 
-_unfinished: set["asyncio.Task[Any]"] = set()
+_unfinished: set[asyncio.Task[Any]] = set()
 """Tasks of `run_to_completion`. An event loop has only weak references, so they could be deleted."""
 
 
@@ -72,13 +70,6 @@ async def join(worker: Worker) -> None:
 
 
 async def wait(event: Event, seconds: float) -> None:
-    if current_worker().cancelling():  # before Python 3.11.3, `asyncio.timeout` would raise CancelledError
-        waiter = asyncio.ensure_future(event.wait())
-        try:
-            await asyncio.wait([waiter], timeout=seconds)
-        finally:
-            waiter.cancel()
-        return
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
@@ -107,7 +98,7 @@ def subscribe(
     return start(follow, "coordd-subscription").cancel
 
 
-async def run_to_completion(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_to_completion[**P, T](work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a coroutine to its end, in the background if the caller is cancelled."""
     task = asyncio.get_running_loop().create_task(work(*args, **kwargs))
     _unfinished.add(task)
@@ -119,7 +110,7 @@ async def run_to_completion(work: Callable[P, Coroutine[Any, Any, T]], *args: P.
         raise
 
 
-def _report_abandoned(task: "asyncio.Task[Any]") -> None:
+def _report_abandoned(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         TaskStatus("cleaning up after a cancelled call").report(error)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from threading import Event
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
@@ -36,8 +36,6 @@ __all__ = [
     "wait",
 ]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 IS_ASYNC: bool = False
 
@@ -115,7 +113,7 @@ def subscribe(
     return lambda: hook.after_fork()
 
 
-def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]":
+def begin[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
     """Call a function on a daemon thread of its own, and return its future."""
     future: Future[T] = Future()
 
@@ -134,7 +132,7 @@ def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]
     return future
 
 
-def run_to_completion(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def run_to_completion[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function on a thread of its own, where it continues if the caller is interrupted."""
     future = begin(work, *args, **kwargs)
     try:
@@ -145,11 +143,11 @@ def run_to_completion(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -
         raise
 
 
-def _report_abandoned(future: "Future[Any]") -> None:
+def _report_abandoned(future: Future[Any]) -> None:
     if (error := future.exception()) is not None:
         TaskStatus("cleaning up after an interrupted call").report(error)
 
 
-def shielded(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def shielded[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call the function. It needs no protection here, since nobody can cancel a thread."""
     return work(*args, **kwargs)

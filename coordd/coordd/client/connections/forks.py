@@ -16,13 +16,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from coordd.client.connections import green
 from coordd.errors import TransportError
-
-T = TypeVar("T")
 
 
 class _Client(Protocol):
@@ -32,7 +30,7 @@ class _Client(Protocol):
 
 _clients: WeakSet[_Client] = WeakSet()
 _abandoned: list[object] = []
-_mutexes: dict[int, "threading.RLock"] = {}
+_mutexes: dict[int, threading.RLock] = {}
 _thread_process = ContextVar[int | None]("thread_process", default=None)
 """The process that has started the current thread, if this is a background thread of the library."""
 
@@ -63,7 +61,7 @@ class _CheckedAttribute:
         vars(instance)[self._name] = value
 
 
-def checked_attribute(name: str) -> Callable[[T], T]:
+def checked_attribute[T](name: str) -> Callable[[T], T]:
     """Decorate a class so that each read of this instance attribute first calls `_check_process`.
     Unlike a property, the attribute can still be assigned and patched."""
 
@@ -74,7 +72,7 @@ def checked_attribute(name: str) -> Callable[[T], T]:
     return decorate
 
 
-def mutex() -> "threading.RLock":
+def mutex() -> threading.RLock:
     """Return this process's mutex for the work after a fork. No thread of the parent can have held it."""
     return _mutexes.setdefault(os.getpid(), threading.RLock())
 

@@ -10,9 +10,6 @@ import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 def is_patched() -> bool:
@@ -54,7 +51,7 @@ def silence_exit_in_child() -> None:
             vars(thread)["_delete"] = lambda: delete() if os.getpid() == process else None
 
 
-class PatchLocal(Generic[T]):
+class PatchLocal[T]:
     """A value that is created on first use, and again once threads have become greenlets."""
 
     def __init__(self, create: Callable[[], T]) -> None:

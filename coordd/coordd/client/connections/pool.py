@@ -40,7 +40,7 @@ PROBE_AFTER_S = 1.0
 PROBE_BACKOFF_S = 60.0
 """For how long new connections replace probes after one has timed out: a proxy may ignore `Expect`."""
 
-_idle: dict["Connection", "Pool"] = {}
+_idle: dict[Connection, Pool] = {}
 """The idle connections of all clients, least recently used first."""
 
 

@@ -19,7 +19,7 @@ With the prefix `metrics/` in a group, a list of all keys has three parts:
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -34,8 +34,6 @@ from coordd.messages.keyspace import ListKvEvents, prefix_end
 from coordd.messages.query import Keys, KvList, KvPairs, Query
 from coordd.messages.shard_map import ShardMap, advice_for, may_span
 from coordd.types import Index
-
-R = TypeVar("R")
 
 INDEXES = 1 << 48
 """The index offset per group: more than any log reaches, yet all indexes still fit in a JavaScript
@@ -58,7 +56,7 @@ class Route(NamedTuple):
     is_snapshot: bool = False
     """Whether the request for a first page was replaced by one for the whole list."""
 
-    def seen(self, result: R) -> R:
+    def seen[R](self, result: R) -> R:
         """Return the result as the caller sees it."""
         if self.is_snapshot and (fallback := _instead_of_snapshot(self.body, result)) is not None:
             return cast(R, fallback)
@@ -108,7 +106,7 @@ class KeyRouter:
             return ""
         try:
             return self._shard_map.of(operation, advice=advice_for(operation))
-        except (ConflictError, InvalidError):
+        except ConflictError, InvalidError:
             if self.groups and may_span(operation) and not (isinstance(body, Read) and body.index):
                 return ""  # the root's leader coordinates it
             raise
@@ -194,7 +192,7 @@ def _with_index_of(body: Body, number: int) -> Body:
     return replace(body, index=0, wait_ms=0)
 
 
-def with_group_offset(result: R, number: int) -> R:
+def with_group_offset[R](result: R, number: int) -> R:
     """Offset the indexes in a group's result so that they encode the group's number."""
     first = number * INDEXES
     match result:

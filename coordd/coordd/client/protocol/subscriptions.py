@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -40,13 +40,11 @@ from coordd.messages.query import KvGet, Query
 from coordd.messages.stream import Checkpoint, Delta, has_deltas
 from coordd.types import Index
 
-Q = TypeVar("Q")
-
 CREDIT = 8
 """Views that may be on their way or unread. Credit is returned for half as many at a time."""
 
 
-def without_expiry(query: Q) -> Q | KvGet:
+def without_expiry[Q](query: Q) -> Q | KvGet:
     """Return the query for a view. A renewal sends no view, so a view's date of expiry would look current
     although it is not."""
     return KvGet(query.key) if isinstance(query, KvGet) else query

@@ -90,7 +90,7 @@ def _placement(prefix: str, timeout: float | None) -> Steps[_Placement | None]:
     """Return None if the root cluster does not respond. No keys can move without that cluster."""
     try:
         result = yield request_types.read(ListGroups(), timeout=timeout)
-    except (InvalidError, ConflictError, DeniedError):  # the step reports this error
+    except InvalidError, ConflictError, DeniedError:  # the step reports this error
         return _Placement()
     except CoorddError:
         return None
@@ -106,7 +106,7 @@ def probe(prefix: str, consistency: Consistency = "default") -> Steps[bool]:
     any other error, so that an outage costs the client's timeout only once."""
     try:
         yield request_types.read(KvGet(prefix), consistency=consistency)
-    except (BusyError, InvalidError, ConflictError, DeniedError):  # the step may succeed, or reports its own error
+    except BusyError, InvalidError, ConflictError, DeniedError:  # the step may succeed, or reports its own error
         return False
     return True
 

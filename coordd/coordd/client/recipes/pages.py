@@ -37,7 +37,6 @@ from bisect import bisect_left
 from collections.abc import Callable
 from itertools import chain
 from operator import attrgetter
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -49,8 +48,6 @@ from coordd.messages.pages import first_page, folded_keys, joined, next_page
 from coordd.messages.query import Keys, KvList, KvPairs, Query, QueryResult
 from coordd.types import Index
 
-_Row = TypeVar("_Row")
-
 _MAX_PASSES = 2
 """Passes over a list that is too large for one response."""
 
@@ -60,11 +57,11 @@ def hides_later_changes(query: Query, page: ReadResult) -> bool:
     return page.filtered and next_page(query, page.value) is not None
 
 
-def _merged(
-    rows: tuple[_Row, ...], key_of: Callable[[_Row], str], written: dict[str, _Row], deleted: tuple[str, ...]
-) -> tuple[_Row, ...]:
+def _merged[Row](
+    rows: tuple[Row, ...], key_of: Callable[[Row], str], written: dict[str, Row], deleted: tuple[str, ...]
+) -> tuple[Row, ...]:
     """Apply changes to sorted rows. Unchanged rows are copied in slices, because an agent's loop runs this."""
-    merged: list[_Row] = []
+    merged: list[Row] = []
     start = 0
     for key in sorted({*written, *deleted}):
         end = bisect_left(rows, key, start, key=key_of)

@@ -11,10 +11,9 @@ asyncio.
 """
 
 from collections.abc import Generator
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from coordd.client.request_types import ClientRequest
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[ClientRequest[Any], Any, T]
+type Steps[T] = Generator[ClientRequest[Any], Any, T]
 """A generator that yields requests, is sent their results, and returns a T."""

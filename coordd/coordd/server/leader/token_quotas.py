@@ -8,7 +8,6 @@ tokens is always known.
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from coordd.errors import BusyError
 from coordd.quotas import Quota, Share
@@ -17,10 +16,8 @@ _OF_TOKEN = Share(1 / 4, "with this token")
 _EVENT_S = 10.0
 """Time within which programs that wait for events have read them."""
 
-T = TypeVar("T", int, str)
 
-
-class Shares(Generic[T]):
+class Shares[T: (int, str)]:
     """Per-token quota on the rows of one state table, tracked by ID."""
 
     def __init__(self, maximum: int, what: str) -> None:

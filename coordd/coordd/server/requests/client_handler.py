@@ -7,7 +7,6 @@
 """
 
 from collections.abc import Callable, Iterable
-from typing import ParamSpec
 
 import msgspec
 
@@ -43,8 +42,6 @@ from coordd.server.settings import LimitSettings
 from coordd.state.topics import Topic
 from coordd.transport.clients import ClientSocket
 from coordd.types import Index
-
-P = ParamSpec("P")
 
 _MESSAGES, _BYTES = 256, 1024 * 1024
 """Maximum messages and bytes read per loop iteration. Fewer are read if the time slice ends
@@ -342,7 +339,7 @@ class ClientHandler:
         self.watches.wake_all()
         self._changes.clear()
 
-    def _run_duty(self, duty: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def _run_duty[**P](self, duty: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run a leader duty and catch its exceptions, so that data written by a client can't crash
         one leader after another."""
         try:

@@ -1,7 +1,7 @@
 """Waiting clients, and the interface for replying to them."""
 
 from collections.abc import Callable, Collection, Iterator
-from typing import Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import NamedTuple, Protocol, Self
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.claims import Person
@@ -9,8 +9,6 @@ from coordd.errors import OutcomeUnknownError, RequestError
 from coordd.messages.client import Error, ReplyBody
 from coordd.messages.reasons import reply_of
 from coordd.types import ServerId
-
-T = TypeVar("T")
 
 _MAX_ROUTING_ID = 255
 _MAX_TEXT = 4096
@@ -58,7 +56,7 @@ class Waiter(NamedTuple):
         return f"Waiter({self.connection!r}, {self.request}, {self.deadline})"
 
 
-class Waits(Generic[T]):
+class Waits[T]:
     """Pending requests, by connection and request ID."""
 
     def __init__(self) -> None:

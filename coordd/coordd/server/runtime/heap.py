@@ -17,7 +17,7 @@ def _find_trim() -> Callable[[], object] | None:
         import ctypes  # missing from a Python that was built without libffi
 
         return partial(ctypes.CDLL(None).malloc_trim, ctypes.c_size_t(0))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

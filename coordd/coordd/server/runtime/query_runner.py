@@ -16,7 +16,7 @@ The callers bound the number of waiting queries.
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from coordd.errors import BusyError, RequestError, TimedOutError
 from coordd.fair_queue import FairQueue, Owner
@@ -26,8 +26,6 @@ from coordd.state.file.checkpoint import log_bytes
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import StateView
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
-
-T = TypeVar("T")
 
 MAX_RUNS = 4
 """Open snapshots. Each takes a thread, two file descriptors and the memory of its result."""
@@ -57,7 +55,7 @@ class State(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Job(Generic[T]):
+class Job[T]:
     prepare: Callable[[], Callable[[StateView], T]]
     """Called when the snapshot is taken, and returns the work. The work may use only the state that
     it is given, and must have no side effects."""
@@ -90,12 +88,12 @@ class QueryRunner:
         """When the last run ended before a pause for a checkpoint."""
         self._draining = False
 
-    def attempt(self, work: Callable[[StateView], T]) -> T:
+    def attempt[T](self, work: Callable[[StateView], T]) -> T:
         """Return the result of the work on the current state. Raises: OverBudgetError."""
         machine = self._state.machine
         return machine.meter.run(partial(work, machine), self._budget.query)
 
-    def run(self, work: Callable[[StateView], T], owner: Owner, then: Callable[[T | RequestError], None]) -> None:
+    def run[T](self, work: Callable[[StateView], T], owner: Owner, then: Callable[[T | RequestError], None]) -> None:
         """Call `then` with the result of the work, at once if the work fits the budget."""
         try:
             result: T | RequestError = self.attempt(work)
@@ -106,7 +104,7 @@ class QueryRunner:
             result = self._state.to_request_error(error)
         then(result)
 
-    def defer(self, job: Job[T]) -> None:
+    def defer[T](self, job: Job[T]) -> None:
         applied = self._state.machine.applied
         for run in self._runs:
             if run.key == job.key and run.snapshot.applied == applied:
@@ -211,7 +209,7 @@ class QueryRunner:
             self._end(run)
             _deliver(run.jobs, self._outcome(run.task.result))
 
-    def _outcome(self, work: Callable[[], T]) -> T | RequestError:
+    def _outcome[T](self, work: Callable[[], T]) -> T | RequestError:
         try:
             return work()
         except Exception as error:
@@ -240,6 +238,6 @@ class QueryRunner:
             del self._waiting[job.key]
 
 
-def _deliver(jobs: list[Job[T]], outcome: T | RequestError) -> None:
+def _deliver[T](jobs: list[Job[T]], outcome: T | RequestError) -> None:
     for job in jobs:
         job.then(outcome)

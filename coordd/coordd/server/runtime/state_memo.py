@@ -3,15 +3,12 @@ unchanged state only once."""
 
 import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from coordd.state.machine import StateView
 from coordd.types import Index
 
-T = TypeVar("T")
 
-
-class StateMemo(Generic[T]):
+class StateMemo[T]:
     def __init__(self, read: Callable[[StateView], T]) -> None:
         self._read = read
         self._cached: tuple[weakref.ref[StateView], Index, T] | None = None

@@ -14,9 +14,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 HUNG_S = 10.0
 
@@ -39,7 +36,7 @@ class Budget:
     """CPU seconds of all slices so far, as far as the loop has waited for them."""
 
 
-class Task(Generic[T]):
+class Task[T]:
     """Work that is given a `pause` function. If that returns False, the work must end at once."""
 
     def __init__(self, work: Callable[[Callable[[], bool]], T], budget: Budget) -> None:

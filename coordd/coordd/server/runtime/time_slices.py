@@ -1,9 +1,7 @@
 """Divide long work into short slices, so that it never delays a heartbeat."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 SLICE_S = 0.005
 """Length of a time slice. A loop iteration has several, and a heartbeat is due every 60 ms."""
@@ -27,7 +25,7 @@ class Pace(NamedTuple):
         return began + max(ended - began, self.slice_s) / self.share
 
 
-def until(over: Callable[[], bool], work: Iterable[T]) -> Iterator[T]:
+def until[T](over: Callable[[], bool], work: Iterable[T]) -> Iterator[T]:
     """Yield items until `over` returns true, but at least one, so that every loop iteration makes
     progress. The remaining items are not consumed."""
     for item in work:

@@ -22,7 +22,7 @@ class WorkerThread:
         """Do `work` on the thread. Afterwards the loop calls `then` with its result, or `failed`
         with its exception."""
 
-        def finished(future: "Future[Any]") -> None:
+        def finished(future: Future[Any]) -> None:
             self._done.append((lambda done: _deliver(done, then, failed), future))
             self._wake()
 
@@ -37,7 +37,7 @@ class WorkerThread:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
 
-def _deliver(future: "Future[Any]", then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
+def _deliver(future: Future[Any], then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
     if future.cancelled():
         return
     error = future.exception()

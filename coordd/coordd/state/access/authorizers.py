@@ -147,7 +147,7 @@ class Authorizers:
                 if topic[0] == TOKEN:
                     self._cache.remove(topic[1])
 
-    def share(self, other: "Authorizers") -> None:
+    def share(self, other: Authorizers) -> None:
         """Use the cache of another connection that is at the same index."""
         self._cache = other._cache
 

@@ -13,9 +13,6 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
 
 STATEMENT, ROW_READ, ROW_HASHED, ROW_CHANGED, ROW_CACHED = 3, 1, 5, 4, 1
 """The cost of each kind of work, including the typical work of the caller."""
@@ -30,20 +27,6 @@ class OverBudgetError(Exception):
 
 class _Abort(BaseException):
     """Unwinds the work. It is no `Exception`, which would count as a bug of the command."""
-
-
-class CachedAttribute(Generic[T]):
-    """A `functools.cached_property` for metered work. In Python 3.11 that one holds a lock which all
-    instances share, so a task that pauses inside it would deadlock the loop."""
-
-    def __init__(self, compute: Callable[[Any], T]) -> None:
-        self._compute = compute
-
-    def __get__(self, instance: object, owner: type) -> T:
-        if instance is None:
-            return self  # type: ignore[return-value]  # only introspection reads it from the class
-        value = instance.__dict__[self._compute.__name__] = self._compute(instance)
-        return value
 
 
 _running = threading.local()
@@ -78,7 +61,7 @@ class Meter:
         if self.used > self._end and not self._may_continue():
             raise _Abort
 
-    def run(self, work: Callable[[], T], budget: int, pause: Callable[[], bool] | None = None) -> T:
+    def run[T](self, work: Callable[[], T], budget: int, pause: Callable[[], bool] | None = None) -> T:
         """Return the result of `work`. Whenever it has used `budget`, call `pause`, which returns
         whether to continue. Raises: OverBudgetError if there is no `pause`, or it returns False."""
         self._budget, self._pause, self._aborted = budget, pause, False
@@ -87,7 +70,7 @@ class Meter:
         _running.meter = self
         try:
             return work()
-        except (_Abort, Exception):  # an interrupted statement fails with an error of SQLite
+        except _Abort, Exception:  # an interrupted statement fails with an error of SQLite
             if not self._aborted:
                 raise
         finally:

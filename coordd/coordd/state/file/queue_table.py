@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from coordd.state.file.stored_table import MODULUS, Row
+from coordd.state.file.stored_table import MODULUS, SqlValue
 from coordd.state.file.tables import Table
 
 
-class QueueTable(Table[Row]):
+class QueueTable[Row: tuple[SqlValue, ...]](Table[Row]):
     """Callers change it only with `add`, `add_all`, `remove_first` and `clear`, and don't use `group`.
 
     So the buffered changes are always new rows that follow all stored ones. Most rows are not read

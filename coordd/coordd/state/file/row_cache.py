@@ -2,9 +2,8 @@
 
 from collections.abc import Sequence
 from itertools import islice
-from typing import Generic
 
-from coordd.state.file.stored_table import Key, Row
+from coordd.state.file.stored_table import Key, SqlValue
 
 CACHED_ROWS = 16_384
 """Clean rows that are kept for each table."""
@@ -14,7 +13,7 @@ CACHED_WIDE_BYTES, _WIDE_BYTES = 8 << 20, 1_024
 """The total size of a table's cached rows whose other strings, such as tags, are longer than 1 KiB."""
 
 
-class RowCache(Generic[Row]):
+class RowCache[Row: tuple[SqlValue, ...]]:
     def __init__(self, column_types: Sequence[type], key_width: int) -> None:
         self.rows: dict[Key, tuple[Row | None, int]] = {}
         """Clean rows with their hashes. Deleted rows are cached as None, since a released lock is

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from functools import cache
 from hashlib import blake2b
-from typing import Any, Generic, TypeAlias, TypeVar, get_type_hints
+from typing import Any, TypeAlias, get_type_hints
 
 import msgspec
 
@@ -17,7 +17,6 @@ from coordd.state.file.meter import BYTES_PER_UNIT, ROW_HASHED, ROW_READ, STATEM
 
 SqlValue: TypeAlias = str | int | bytes
 Key: TypeAlias = tuple[SqlValue, ...]
-Row = TypeVar("Row", bound=tuple[SqlValue, ...])
 
 MODULUS = 1 << 128
 """A table's digest is the sum of its row hashes modulo this, so it is order-independent and can be
@@ -33,7 +32,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _SQL_TYPES = {str: "TEXT", int: "INTEGER", bytes: "BLOB"}
 
 
-class StoredTable(Generic[Row]):
+class StoredTable[Row: tuple[SqlValue, ...]]:
     def __init__(
         self,
         connection: sqlite3.Connection,

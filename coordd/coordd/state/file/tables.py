@@ -30,7 +30,7 @@ from coordd.errors import InvariantError
 from coordd.state.file import row_cache
 from coordd.state.file.connections import FAILURES, storage_error
 from coordd.state.file.meter import ROW_CACHED, ROW_CHANGED, STATEMENT, Meter
-from coordd.state.file.stored_table import CHECKSUM_MASK, MODULUS, READ_AT_ONCE, Key, Row, SqlValue, StoredTable
+from coordd.state.file.stored_table import CHECKSUM_MASK, MODULUS, READ_AT_ONCE, Key, SqlValue, StoredTable
 from coordd.state.file.undo import UndoLog
 
 Delta: TypeAlias = tuple[Key, int]
@@ -61,14 +61,14 @@ class _Savepoint(msgspec.Struct, frozen=True):
     flush_context: Callable[[], AbstractContextManager[None]] | None
 
 
-class Table(StoredTable[Row]):
+class Table[Row: tuple[SqlValue, ...]](StoredTable[Row]):
     """A table of NamedTuple rows. `digest` is current as of the last flush."""
 
     def __init__(
         self,
         connection: sqlite3.Connection,
         meter: Meter,
-        touched: "dict[Table[Any], None]",
+        touched: dict[Table[Any], None],
         name: str,
         row: type[Row],
         key: int,
@@ -333,12 +333,12 @@ class Table(StoredTable[Row]):
         [(value,)] = self._read(sql, parameters)
         return int(value or 0)
 
-    def twin(self, name: str) -> "Table[Row]":
+    def twin(self, name: str) -> Table[Row]:
         """Return a staging table with the same row type, which can replace this one."""
         shared = self._connection, self._meter, self._touched
         return Table(*shared, name, self.row, self._width, self.name, self.has_rowid, self._undo)
 
-    def exchange(self, twin: "Table[Row]") -> None:
+    def exchange(self, twin: Table[Row]) -> None:
         """Exchange all rows with the twin, however many there are. Both must have the same indexes."""
         self.flush()
         twin.flush()
@@ -362,7 +362,7 @@ class Table(StoredTable[Row]):
         self._cache.rows, self._groups, self._absent, self._uncommitted = {}, {}, (), None
         self.count, self.digest, self._replaced = count, digest, True
 
-    def take(self, twin: "Table[Row]") -> None:
+    def take(self, twin: Table[Row]) -> None:
         """Take over the twin's rows, and leave it empty. Only for tables that are never large."""
         twin.flush()
         self._meter.spend(_ROW_TAKEN * (self.count + twin.count))
@@ -567,7 +567,9 @@ class Table(StoredTable[Row]):
         return known
 
 
-def _with_changes(stored: dict[Key, Row], keys: Iterable[Key], changes: _Changes) -> dict[Key, Row]:
+def _with_changes[Row: tuple[SqlValue, ...]](
+    stored: dict[Key, Row], keys: Iterable[Key], changes: _Changes
+) -> dict[Key, Row]:
     rows = stored.copy()
     for key in keys:
         if (row := changes[key][0]) is not None:

@@ -82,7 +82,7 @@ _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {"=": eq, "!=": ne, ">": gt, 
 @final
 class _Taken(msgspec.Struct, frozen=True):
     succeeded: bool
-    operations: list["_Step"]
+    operations: list[_Step]
 
 
 _Step: TypeAlias = ReadRange | Put | DeleteRange | _Taken

@@ -1,8 +1,6 @@
 """Resolves service and check ids case-insensitively, as Consul clients expect. The leader
 substitutes the stored ids before proposing a command, so applying it needs no search."""
 
-from typing import TypeVar
-
 import msgspec
 
 from coordd.messages import command as c
@@ -15,8 +13,6 @@ from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.state.services.check_rows import definition_of
 from coordd.state.topics import fold
 
-Part = TypeVar("Part", c.Expect, c.Look)
-Named = TypeVar("Named", c.ServiceDefinition, c.ServiceDetails, c.CheckDetails)
 replace = msgspec.structs.replace
 _ALIKE = f"WHERE {ANY_SPELLING} = ? ORDER BY id"
 
@@ -44,7 +40,7 @@ def known_ids_in_step(rows: Rows, step: c.Step) -> c.Step:
     return replace(step, expect=expect, change=change, look=look)
 
 
-def _part(rows: Rows, part: Part | None) -> Part | None:
+def _part[Part: (c.Expect, c.Look)](rows: Rows, part: Part | None) -> Part | None:
     if part is None or part.thing not in ("service", "check"):
         return part
     known = (_known_service if part.thing == "service" else _known_check)(rows, part.name, part.id)
@@ -76,7 +72,9 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
     )
 
 
-def _renamed(things: tuple[Named, ...], ids: dict[str, str]) -> tuple[Named, ...]:
+def _renamed[Named: (c.ServiceDefinition, c.ServiceDetails, c.CheckDetails)](
+    things: tuple[Named, ...], ids: dict[str, str]
+) -> tuple[Named, ...]:
     return tuple(replace(part, id=ids.get(part.id, part.id)) for part in things)
 
 

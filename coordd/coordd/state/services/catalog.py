@@ -7,7 +7,6 @@ the rules of Consul's catalog instead (`Register.external`).
 """
 
 from itertools import chain
-from typing import TypeVar
 
 import msgspec
 
@@ -43,7 +42,6 @@ from coordd.state.services import drains, extension_fields, health, ownership
 from coordd.state.services.check_rows import touch_instance, touch_service
 from coordd.state.topics import fold
 
-T = TypeVar("T", Register, Deregister)
 MAX_PARTS = limits.REGISTRATION_PARTS.size
 
 
@@ -125,7 +123,7 @@ def renamed_by(rows: Rows, command: Register) -> list[str]:
     return [row.node for row in nodes]
 
 
-def as_registered(rows: Rows, command: T) -> T:
+def as_registered[T: (Register, Deregister)](rows: Rows, command: T) -> T:
     """Return the command with the registered spelling of the node's name, if the node is external."""
     if not command.external or (node := spelled(rows, command.node)) == command.node:
         return command

@@ -3,7 +3,6 @@ changelog, under the query's topic."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -26,12 +25,10 @@ MAX_TOUCHES = 1_024
 """A chunk of changes also ends after this many touches, including those that the token may not see."""
 _TOUCH_COST = 2
 
-Q = TypeVar("Q", ServiceHealth, ListNodes)
-E = TypeVar("E")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _CatalogFeed(ABC, Generic[Q, E]):
+class _CatalogFeed[Q: (ServiceHealth, ListNodes), E](ABC):
     @abstractmethod
     def _topic(self, query: Q) -> Topic:
         """Return the topic under which the changelog has the query's entries."""

@@ -105,7 +105,7 @@ class Changelog:
             if log.last.get(touch.key) == touch.index:
                 yield touch
 
-    def copy(self, topics: Iterable[Topic]) -> "Changelog":
+    def copy(self, topics: Iterable[Topic]) -> Changelog:
         """Return a read-only copy of the touches and floors of these topics."""
         copied = Changelog()
         for topic in topics:

@@ -76,7 +76,7 @@ class Release:
                 connection.request(method, path, body, {"X-Consul-Token": token})
                 response = connection.getresponse()
                 return response.status, response.read().decode().strip()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 0, ""
 
     def await_status(self, status: int, method: str, path: str, token: str) -> None:
@@ -98,7 +98,7 @@ class Release:
     def secret(self, name: str) -> str:
         return self.shell(f"kubectl get secret {name} -o jsonpath='{{.data.token}}' | base64 -d")
 
-    def start_writer(self, token: str | None = None) -> "Writer":
+    def start_writer(self, token: str | None = None) -> Writer:
         """Start a writer, by default with a new token that allows only its keys."""
         if token is None:
             token = self.create_token("load", 'key_prefix "load/" { policy = "write" }')

@@ -49,7 +49,7 @@ class Dev:
         self.reach = ["--agent", addresses["agent"]]
         """Options for coordctl."""
 
-    def __enter__(self) -> "Dev":
+    def __enter__(self) -> Dev:
         return self
 
     def __exit__(self, *details: object) -> None:

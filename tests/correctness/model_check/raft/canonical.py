@@ -16,7 +16,6 @@ import math
 import pickle
 from collections import deque
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -225,10 +224,7 @@ def _reduce_log(log: RaftLog) -> tuple[object, ...]:
     return _log, (tail, (log.base_index, log.base_term), positions)
 
 
-T = TypeVar("T")
-
-
-def renamed(value: T, names: Mapping[str, str]) -> T:
+def renamed[T](value: T, names: Mapping[str, str]) -> T:
     """Return a copy in which servers are renamed. Configurations stay, so the servers must be interchangeable members."""
     pickler = _Renamer(buffer := io.BytesIO(), 5)
     pickler.fast, pickler.names = True, names

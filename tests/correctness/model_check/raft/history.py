@@ -71,7 +71,7 @@ class History(NamedTuple):
     reads: tuple[tuple[int, ServerId, Index], ...] = ()
     """The pending reads: their number, their server, and `visible` when they began."""
 
-    def after(self, view: View) -> "History":
+    def after(self, view: View) -> History:
         """Return the history extended by a server's state, or raise AssertionError if the state contradicts it."""
         committed, leaders = self.committed, self.leaders
         for at in range(view.base, view.commit):
@@ -95,10 +95,10 @@ class History(NamedTuple):
         """Return whether some server may have a state at `index` that matches this server's log."""
         return index <= self.visible and self.committed[index - 1][0] in view.disk[index - view.disk_base - 1 :][:1]
 
-    def read_started(self, server: ServerId, number: int) -> "History":
+    def read_started(self, server: ServerId, number: int) -> History:
         return self._replace(reads=(*self.reads, (number, server, self.visible)))
 
-    def reads_answered(self, indexes: Mapping[int, Index | None]) -> "History":
+    def reads_answered(self, indexes: Mapping[int, Index | None]) -> History:
         """Remove answered reads. Raise AssertionError if one misses what clients had seen before it began."""
         for number, server, visible in self.reads:
             index = indexes.get(number)

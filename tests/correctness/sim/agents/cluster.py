@@ -70,7 +70,7 @@ TUNING = Tuning(
 class _NoModel(Oracle):
     """Replaces the oracle's model of the state machine, which knows only some commands."""
 
-    def __init__(self, cluster: "SimulatedCluster", invariants: Invariants) -> None:
+    def __init__(self, cluster: SimulatedCluster, invariants: Invariants) -> None:
         super().__init__(invariants.ledger, lambda: cluster.schedule.now)
         self._cluster = cluster
 

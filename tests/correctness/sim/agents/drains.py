@@ -91,7 +91,7 @@ class Drains:
             began, before = time.monotonic(), _cached(host)
             try:
                 answers = await host.resolve(f"{_POOL}.service.coord", "SRV")
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 continue
             returned, after = {answer.split()[-1].partition(".")[0] for answer in answers}, _cached(host)
             drained = {name for name, is_drained in before.items() if is_drained and after.get(name)}

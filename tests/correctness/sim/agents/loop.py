@@ -77,10 +77,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     # --- callbacks and timers -----------------------------------------------------------------------------------------
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return _Future(next(self._numbers), loop=self)
 
-    def create_task(self, coro: Any, **options: Any) -> "asyncio.Task[Any]":
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         return _Task(next(self._numbers), coro, loop=self, **options)
 
     def call_soon(self, callback: Any, *args: Any, context: contextvars.Context | None = None) -> asyncio.Handle:
@@ -98,7 +98,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.schedule.at(when - START, self._enqueue, handle)
         return handle
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         """Call `func` a little later, in this thread. So it must not wait for the loop."""
         future = self.create_future()
 

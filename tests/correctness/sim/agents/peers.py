@@ -79,7 +79,7 @@ class VirtualPeerSockets:
     def refused_peers(self) -> frozenset[ServerId]:
         return frozenset()
 
-    def on_refused(self, peer_key: str, listener: "VirtualPeerSockets") -> None:
+    def on_refused(self, peer_key: str, listener: VirtualPeerSockets) -> None:
         """Handle a failed handshake with `listener`, which was expected to have `peer_key`."""
 
     def connected_peers(self) -> frozenset[ServerId]:

@@ -49,7 +49,7 @@ class Reader(ABC):
         hosts: Sequence[SimulatedHost],
         view: View,
         rng: SeededRandom,
-        fail: Callable[["Reader", str], None],
+        fail: Callable[[Reader, str], None],
     ) -> None:
         self.hosts = hosts
         self.view = view

@@ -75,7 +75,7 @@ class _Plan:
     bootstraps_again: bool
 
     @classmethod
-    def draw(cls, rng: SeededRandom) -> "_Plan":
+    def draw(cls, rng: SeededRandom) -> _Plan:
         """Draw the parameters together, because a heavy deployment needs several of them at once."""
         is_heavy = rng.happens(0.25)
         return cls(

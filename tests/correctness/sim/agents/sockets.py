@@ -16,7 +16,7 @@ LOOPBACK = "127.0.0.1"
 class Stream(asyncio.Transport):
     """One side of a TCP connection. It is both the accepted socket and its transport."""
 
-    peer: "Stream"
+    peer: Stream
 
     def __init__(self, loop: VirtualLoop, peer_address: str) -> None:
         super().__init__({"peername": (peer_address, 50_000)})

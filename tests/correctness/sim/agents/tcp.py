@@ -38,7 +38,7 @@ class SocketOptions(NamedTuple):
 class Endpoint:
     """Positions are offsets in the stream of bytes that this side sends."""
 
-    peer: "Endpoint"
+    peer: Endpoint
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Endpoint:
         self._timer = 0
         """Identifies the only call of `_deliver` that is still valid."""
 
-    def join(self, peer: "Endpoint") -> None:
+    def join(self, peer: Endpoint) -> None:
         self.peer, peer.peer = peer, self
 
     @property

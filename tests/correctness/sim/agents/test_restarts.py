@@ -46,7 +46,7 @@ DEFAULT = object()
 class App:
     """An instance whose TTL outlasts a restart, so that its check passes while it is down."""
 
-    def __init__(self, fleet: "Fleet", host: SimulatedHost) -> None:
+    def __init__(self, fleet: Fleet, host: SimulatedHost) -> None:
         self.fleet, self.host, self.id = fleet, host, f"web-{host.name}"
         self.is_up = True
         self.commands = 0

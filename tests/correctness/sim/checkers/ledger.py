@@ -51,7 +51,7 @@ class TermLog:
         del self.terms[: index - self.base]
         self.base, self.base_term = index, term
 
-    def copy(self) -> "TermLog":
+    def copy(self) -> TermLog:
         return TermLog(self.base, self.base_term, list(self.terms))
 
     def __eq__(self, other: object) -> bool:

@@ -7,11 +7,9 @@ any moment after its call, or never. The search backtracks over the orders that 
 
 import itertools
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 FOREVER = float("inf")
-
-State = TypeVar("State", bound=Hashable)
 
 
 class Operation(NamedTuple):
@@ -28,7 +26,7 @@ class Operation(NamedTuple):
         return self.reply != FOREVER
 
 
-class Model(Protocol[State]):
+class Model[State: Hashable](Protocol):
     """The sequential specification of an object."""
 
     initial: State
@@ -113,7 +111,7 @@ class LockModel:
         return LockState(session, token, token) if token > state.highest else None
 
 
-class _Event(Generic[State]):
+class _Event[State: Hashable]:
     """A call or a reply in a doubly linked list, ordered by time."""
 
     __slots__ = ("next", "number", "operation", "previous", "reply")
@@ -142,7 +140,9 @@ class UndecidedError(Exception):
     """The search exceeded its limit."""
 
 
-def linearizable(operations: Sequence[Operation], model: Model[State], maximum: int = 1_000_000) -> bool:
+def linearizable[State: Hashable](
+    operations: Sequence[Operation], model: Model[State], maximum: int = 1_000_000
+) -> bool:
     """Return whether the history of one object is linearizable.
 
     The cost is exponential in the number of concurrent operations. An operation of unknown outcome is concurrent
@@ -188,7 +188,7 @@ def linearizable(operations: Sequence[Operation], model: Model[State], maximum: 
     return True
 
 
-def _event_list(operations: Sequence[Operation], model: Model[State]) -> _Event[State]:
+def _event_list[State: Hashable](operations: Sequence[Operation], model: Model[State]) -> _Event[State]:
     """Link all calls and replies by time, and return the head. At equal times, calls come first."""
     moments: list[tuple[float, int, int, _Event[State]]] = []
     for number, operation in enumerate(operations):
@@ -205,7 +205,7 @@ def _event_list(operations: Sequence[Operation], model: Model[State]) -> _Event[
     return head
 
 
-def brute_force(operations: Sequence[Operation], model: Model[State]) -> bool:
+def brute_force[State: Hashable](operations: Sequence[Operation], model: Model[State]) -> bool:
     """Decide linearizability by trying all orders. Tests compare `linearizable` with this on small histories."""
     known = [operation for operation in operations if operation.known]
     unknown = [operation for operation in operations if not operation.known]
@@ -217,7 +217,7 @@ def brute_force(operations: Sequence[Operation], model: Model[State]) -> bool:
     )
 
 
-def _is_valid_order(order: Iterable[Operation], model: Model[State]) -> bool:
+def _is_valid_order[State: Hashable](order: Iterable[Operation], model: Model[State]) -> bool:
     state, latest_call = model.initial, -FOREVER
     for operation in order:
         if operation.reply < latest_call:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ParanoidChecker(Invariants):
-    def __init__(self, schedule: Schedule, servers: Mapping[str, "VirtualServer"]) -> None:
+    def __init__(self, schedule: Schedule, servers: Mapping[str, VirtualServer]) -> None:
         """`servers` has all servers by name, so that their rows can be read."""
         super().__init__()
         self._schedule = schedule

@@ -18,7 +18,7 @@ INSTANCES = 3
 
 
 class InstanceWork:
-    def __init__(self, client: "Client") -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
         self._rng = client.rng
         self.kinds: dict[str, Callable[[], None]] = {

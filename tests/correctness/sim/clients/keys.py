@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 MEMBERS = 6
 
 
-def check_read(client: "Client", subject: "Subject", consistency: Consistency, answer: Answer) -> ReadResult | None:
+def check_read(client: Client, subject: Subject, consistency: Consistency, answer: Answer) -> ReadResult | None:
     """Check a read against the oracle, including the age that a stale read reports. Return None for an error."""
     body = answer.body
     if not isinstance(body, ReadResult):
@@ -41,7 +41,7 @@ def check_read(client: "Client", subject: "Subject", consistency: Consistency, a
 
 
 class KeyWork:
-    def __init__(self, client: "Client", deduplicated: bool) -> None:
+    def __init__(self, client: Client, deduplicated: bool) -> None:
         self._client = client
         self._rng = client.rng
         self._values = 0

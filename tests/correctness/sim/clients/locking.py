@@ -40,7 +40,7 @@ MAX_ABANDONED_TTL_S = 1000.0
 
 
 class LockWork:
-    def __init__(self, client: "Client") -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
         self._rng = client.rng
         self._queues = self._rng.happens(0.6)

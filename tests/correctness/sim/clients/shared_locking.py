@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class SharedLockWork:
-    def __init__(self, client: "Client", session: Callable[[], str]) -> None:
+    def __init__(self, client: Client, session: Callable[[], str]) -> None:
         self._client = client
         self._rng = client.rng
         self._session = session

@@ -71,7 +71,7 @@ class Mix:
     weights: dict[str, float]
 
     @classmethod
-    def draw(cls, rng: SeededRandom, *, locks: bool = False) -> "Mix":
+    def draw(cls, rng: SeededRandom, *, locks: bool = False) -> Mix:
         """With `locks`, clients think less and mostly use locks."""
         others, think_factor = (0.05, 0.3) if locks else (1.0, 1.0)
         weights = {kind: weight * others for kind, weight in WEIGHTS.items()} | LOCK_WEIGHTS

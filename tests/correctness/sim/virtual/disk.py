@@ -235,7 +235,7 @@ class Disk:
         try:
             with contextlib.closing(sqlite3.connect(alone, uri=True)) as file:
                 return Index(file.execute("SELECT applied FROM meta").fetchone()[0])
-        except (sqlite3.Error, TypeError, ValueError):
+        except sqlite3.Error, TypeError, ValueError:
             return None
 
     def _lose_state(self, name: str) -> None:

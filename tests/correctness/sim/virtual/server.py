@@ -97,7 +97,7 @@ class ClientReply(NamedTuple):
 class _WatchedRaft(Raft):
     """The production core, whose output is checked before the server acts on it."""
 
-    def __init__(self, settings: RaftSettings, rng: Rng, server: "VirtualServer") -> None:
+    def __init__(self, settings: RaftSettings, rng: Rng, server: VirtualServer) -> None:
         super().__init__(settings, rng)
         self._server = server
 
@@ -123,7 +123,7 @@ class _WatchedRaft(Raft):
 class _Log:
     """Counts and traces the server's log messages."""
 
-    def __init__(self, server: "VirtualServer") -> None:
+    def __init__(self, server: VirtualServer) -> None:
         self._server = server
 
     def info(self, event: str, **values: object) -> None:
@@ -136,7 +136,7 @@ class _Log:
 class _Links:
     """Replaces `PeerLinks` for one incarnation, on a network that loses, duplicates and reorders messages."""
 
-    def __init__(self, server: "VirtualServer", rng: SeededRandom, cluster_id: str) -> None:
+    def __init__(self, server: VirtualServer, rng: SeededRandom, cluster_id: str) -> None:
         self.cluster_id = cluster_id
         self.buffered: list[PeerMessage] = []
         self._server = server

@@ -217,7 +217,7 @@ async def test_only_checks_registered_as_critical_run_early() -> None:
     async with running() as group:
         started: list[bool] = []
 
-        def start(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+        def start(work: Coroutine[None, None, None]) -> asyncio.Task[None]:
             started.append(inspect.getcoroutinelocals(work)["soon"])
             return group.create_task(work)
 
@@ -246,7 +246,7 @@ async def test_check_with_a_saved_result_runs_soon_after_restart(status: CheckSt
     started: list[bool] = []
     async with running() as group:
 
-        def start(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+        def start(work: Coroutine[None, None, None]) -> asyncio.Task[None]:
             started.append(inspect.getcoroutinelocals(work)["soon"])
             return group.create_task(work)
 

@@ -54,7 +54,7 @@ def start(directory: Path, extra: str = "") -> AgentProcess:
 @pytest.mark.needs("mounts")
 def test_unresponsive_name_server_delays_neither_other_checks_nor_shutdown(tmp_path: Path, web: str) -> None:
     class WithOwnResolvConf(AgentProcess):
-        def start(self, log: int) -> "subprocess.Popen[bytes]":
+        def start(self, log: int) -> subprocess.Popen[bytes]:
             command = [*with_name_server(NAME_SERVER, tmp_path / "resolv.conf"), *self.command()]
             with (tmp_path / "resolv.conf").open("a") as file:
                 file.write("options timeout:30 attempts:5\n")

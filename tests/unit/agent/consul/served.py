@@ -219,7 +219,7 @@ class AclApi(ConsulApi):
         self.agent.acl_enabled = True
         self.root = ""
 
-    async def begin(self) -> "AclApi":
+    async def begin(self) -> AclApi:
         token = (await self.put("/v1/acl/bootstrap")).json
         assert token["ID"] == token["SecretID"]
         self.root = token["SecretID"]

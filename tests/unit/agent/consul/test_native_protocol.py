@@ -8,7 +8,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, nullcontext
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import pytest
@@ -62,9 +61,6 @@ from tests.unit.agent.support.proxy import command_of
 pytestmark = pytest.mark.slow
 
 
-T = TypeVar("T")
-
-
 @pytest.fixture
 async def client(real_io: None, consul: ConsulApi) -> AsyncIterator[HttpClient]:
     listener = socket.create_server(("127.0.0.1", 0))
@@ -74,7 +70,7 @@ async def client(real_io: None, consul: ConsulApi) -> AsyncIterator[HttpClient]:
             yield client
 
 
-async def on_thread(work: Callable[[], T]) -> T:
+async def on_thread[T](work: Callable[[], T]) -> T:
     return await asyncio.wait_for(asyncio.to_thread(work), 60)
 
 
@@ -351,7 +347,7 @@ async def test_background_query_yields_its_connection_after_idle_ones(
         AsyncHttpClient(server.address, timeout=600) as client,
     ):
 
-        async def start(query: ListSessionLocks) -> "asyncio.Task[ReplyBody]":
+        async def start(query: ListSessionLocks) -> asyncio.Task[ReplyBody]:
             before = consul.requests.waiting
             task = asyncio.create_task(client.request(Read(query, index=cluster.state.index, wait_ms=600_000)))
             await eventually(lambda: consul.requests.waiting > before)

@@ -21,7 +21,7 @@ from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cases import for_each
 
 
-def ask(consul: ConsulApi, target: str) -> "asyncio.Task[Response]":
+def ask(consul: ConsulApi, target: str) -> asyncio.Task[Response]:
     return asyncio.ensure_future(consul.get(target))
 
 

@@ -50,7 +50,7 @@ class Follower:
         self._settings = ContainerSettings(**{"socket": "/run/engine.sock", "environment": True} | settings)
 
     @contextlib.asynccontextmanager
-    async def following(self, engine: Replay, settle_s: float = 1.0) -> AsyncIterator["Follower"]:
+    async def following(self, engine: Replay, settle_s: float = 1.0) -> AsyncIterator[Follower]:
         follow = ContainerEngine(self._settings, self.registrar, _require, lambda: self.node).run()
         with mock.patch.object(asyncio, "open_unix_connection", engine.connect):
             async with running(self.registrar.run(), follow):

@@ -169,7 +169,7 @@ async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etc
     assert claims(etcd) == ["job/1"]
 
 
-async def cancel_with_late_cleanup(etcd: EtcdApi, call: "asyncio.Future[Any]") -> asyncio.Event:
+async def cancel_with_late_cleanup(etcd: EtcdApi, call: asyncio.Future[Any]) -> asyncio.Event:
     """Cancel a call, and hold back the deletion of its key until the returned event is set."""
     is_sent, may_pass = asyncio.Event(), asyncio.Event()
 
@@ -186,7 +186,7 @@ async def cancel_with_late_cleanup(etcd: EtcdApi, call: "asyncio.Future[Any]") -
     return may_pass
 
 
-async def start_waiting(etcd: EtcdApi, method: str) -> "asyncio.Future[Any]":
+async def start_waiting(etcd: EtcdApi, method: str) -> asyncio.Future[Any]:
     call = asyncio.ensure_future(acquire(etcd, method, 2))
     await asyncio.sleep(SETTLE_S)
     assert not call.done()

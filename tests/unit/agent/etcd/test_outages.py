@@ -31,7 +31,7 @@ class JsonWatch:
         )
 
     @classmethod
-    async def start(cls, host: SimulatedHost, calls: contextlib.ExitStack, key: bytes) -> "JsonWatch":
+    async def start(cls, host: SimulatedHost, calls: contextlib.ExitStack, key: bytes) -> JsonWatch:
         call = cls(host, key)
         calls.callback(call._stream.close)
         await call._reader.readuntil(b"\r\n\r\n")

@@ -32,7 +32,7 @@ class WatchStream:
         while True:
             yield await self._requests.get()
 
-    async def __aenter__(self) -> "WatchStream":
+    async def __aenter__(self) -> WatchStream:
         return self
 
     async def __aexit__(self, *exception: object) -> None:

@@ -60,7 +60,7 @@ async def is_accepted(port: int, trusted: Path, own: Written | None) -> bool:
     """Send a request, since with TLS 1.3 a client learns of its rejection only after the handshake."""
     try:
         line, _ = await ask(port, trusted, own)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     return bool(line)
 
@@ -158,7 +158,7 @@ def test_reload_locks_out_clients_of_the_old_ca(tmp_path: Path, version: ssl.TLS
             ):
                 secure.sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
                 return secure.recv(12), secure.session
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return b"", None
 
     async def play() -> None:

@@ -159,7 +159,7 @@ def _allow_threads(loop: VirtualLoop) -> None:
     in_this_thread, tasks = loop.run_in_executor, set[asyncio.Task[Any]]()
     calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
 
-    async def serve(job: "concurrent.futures.Future[Any]") -> Any:
+    async def serve(job: concurrent.futures.Future[Any]) -> Any:
         job.add_done_callback(lambda _: calls.put(None))
         while (call := calls.get(timeout=TIMEOUT_S)) is not None:
             before = asyncio.all_tasks(loop)
@@ -168,7 +168,7 @@ def _allow_threads(loop: VirtualLoop) -> None:
             await asyncio.sleep(0)  # the result reaches the thread
         return job.result()
 
-    def run(executor: Any, work: Callable[..., Any], *arguments: Any) -> "asyncio.Future[Any]":
+    def run(executor: Any, work: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
         if executor is None:
             return in_this_thread(executor, work, *arguments)
         tasks.add(task := loop.create_task(serve(executor.submit(work, *arguments))))

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Set
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest.mock import patch
 
 from coordd.errors import InternalError, OutcomeUnknownError, RequestError
@@ -41,8 +41,6 @@ from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.proxy import command_of
 from tests.unit.agent.support.registry import NODE
-
-T = TypeVar("T")
 
 SHOP = ServiceDefinition("shop", "shop", port=80)
 TTL = CheckSpec(id="ttl", ttl_ms=10_000, status="passing")
@@ -131,7 +129,7 @@ class DiscoveryHarness:
         """The seconds since the cluster has started."""
         return self._loop.time() - self._started_at
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         result = self._loop.run_until_complete(work)
         if self._errors:
             raise self._errors.pop()
@@ -190,7 +188,7 @@ class DiscoveryHarness:
         if tasks:
             self._loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
 
-    def _start_task(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+    def _start_task(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         self._tasks.append(self._loop.create_task(work))
         return self._tasks[-1]
 

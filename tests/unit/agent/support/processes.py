@@ -50,7 +50,7 @@ class AgentProcess:
     def command(self) -> list[str]:
         return [sys.executable, "-m", "coordd_agent.main", *self.options]
 
-    def start(self, log: int) -> "subprocess.Popen[bytes] | fork_server.Program":
+    def start(self, log: int) -> subprocess.Popen[bytes] | fork_server.Program:
         if not self.fork:
             return subprocess.Popen(self.command(), stderr=log)
         return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
@@ -61,7 +61,7 @@ class AgentProcess:
         return done.returncode, json.loads(done.stderr.splitlines()[-1])["event"]
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["subprocess.Popen[bytes] | fork_server.Program"]:
+    def running(self) -> Iterator[subprocess.Popen[bytes] | fork_server.Program]:
         with self.log.open("wb") as log:
             process = self.start(log.fileno())
         try:

@@ -112,7 +112,7 @@ class Proxy:
             if query_of(request) == query:
                 connection.reply(request, error)
 
-    def _subscriptions(self) -> list[tuple["_ProxiedConnection", Request]]:
+    def _subscriptions(self) -> list[tuple[_ProxiedConnection, Request]]:
         connections = (connection for connection in self._connections if connection.up)
         return [(connection, request) for connection in connections for request in connection.subscriptions.values()]
 
@@ -144,7 +144,7 @@ class Proxy:
         self._connections.append(_ProxiedConnection(self, connection))
         return cast(Connection, self._connections[-1])
 
-    def _send(self, connection: "_ProxiedConnection", request: Request) -> None:
+    def _send(self, connection: _ProxiedConnection, request: Request) -> None:
         if not _is_housekeeping(request):
             self.requests.append(request)
         if self._held is None:
@@ -152,7 +152,7 @@ class Proxy:
         else:
             self._held.append((connection, request))
 
-    def _forward(self, connection: "_ProxiedConnection", request: Request) -> None:
+    def _forward(self, connection: _ProxiedConnection, request: Request) -> None:
         if isinstance(request.body, Credit | Unsubscribe):
             connection.forward(request)
             return

@@ -42,7 +42,7 @@ class SocketLoop(VirtualLoop, _Selector):
         self._poll_after(0.0)
         return super()._add_writer(*arguments, **options)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         future = _Selector.run_in_executor(self, executor, func, *args)
         future.add_done_callback(self._thread_done)
         self._threads += 1

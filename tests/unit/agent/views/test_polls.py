@@ -64,7 +64,7 @@ class Application(AsyncHttpClient):
             self.views.append(view)
 
     @contextlib.asynccontextmanager
-    async def following(self, query: Query) -> AsyncIterator["asyncio.Task[None]"]:
+    async def following(self, query: Query) -> AsyncIterator[asyncio.Task[None]]:
         task = asyncio.create_task(self.follow_query(query))
         try:
             await eventually(lambda: self.views, timeout_s=8)

@@ -136,7 +136,7 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
 def test_time_of_day_means_its_latest_occurrence(now: str, meant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     class Clock(datetime):
         @classmethod
-        def now(cls, tz: tzinfo | None = None) -> "Clock":
+        def now(cls, tz: tzinfo | None = None) -> Clock:
             return cls.fromisoformat(f"2026-03-02T{now}").replace(tzinfo=tz)
 
     monkeypatch.setattr(backups, "datetime", Clock)

@@ -37,7 +37,7 @@ def logged(directory: Path, cluster: str = "c1") -> int:
 @contextmanager
 def following(
     server: SmallCluster, environment: Environment, directory: Path, wrapper: Sequence[str] = ()
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     command = [*wrapper, *COORDCTL, *server.option, "backup", "follow", str(directory)]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as process:
         try:

@@ -24,7 +24,7 @@ VARIABLE = re.compile(r"(?<=index )\d+|(?<=127.0.0.1:)\d+|(?<=  )\d+\.\d+\.\d+\S
 
 
 @contextmanager
-def running(environment: dict[str, str], *options: str) -> Iterator["subprocess.Popen[str]"]:
+def running(environment: dict[str, str], *options: str) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen([*COORDCTL, "dev", *options], env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -34,7 +34,7 @@ def running(environment: dict[str, str], *options: str) -> Iterator["subprocess.
             process.kill()
 
 
-def read_instructions(process: "subprocess.Popen[str]") -> str:
+def read_instructions(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     printed = ""
     while "Ctrl-C" not in printed:

@@ -53,7 +53,7 @@ def client(server: SmallCluster) -> Iterator[Client]:
 
 def start(
     cleanup: ExitStack, command: list[str], environment: dict[str, str] | None = None, descriptors: tuple[int, ...] = ()
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     pipe = subprocess.PIPE
     process = subprocess.Popen(
         command, env=environment, stdout=pipe, stderr=pipe, text=True, pass_fds=descriptors, process_group=0
@@ -63,7 +63,7 @@ def start(
     return process
 
 
-def read_line(process: "subprocess.Popen[str]") -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 

@@ -38,7 +38,7 @@ def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
     """
     started: list[subprocess.Popen[str]] = []
 
-    def begin(*arguments: str, first: str = "") -> "subprocess.Popen[str]":
+    def begin(*arguments: str, first: str = "") -> subprocess.Popen[str]:
         code = f"{first}\nfrom coordd_cli.main import main\nmain()"
         ttl = [] if "--ttl" in arguments else ["--ttl", "1h"]
         process = subprocess.Popen(
@@ -58,7 +58,7 @@ def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
         process.communicate()
 
 
-def first_line(process: "subprocess.Popen[str]") -> str:
+def first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
@@ -385,7 +385,7 @@ def test_repeatedly_forking_command_is_killed_too(cli: Cli, start: Start, tmp_pa
 
 def lock_as_other_user(
     server: SmallCluster, environment: Environment, wrapper: list[str], ttl: str
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     """Imitate `coordctl lock a -- sudo job`: coordctl lacks CAP_KILL, and the job runs as another user."""
     weak = ["setpriv", "--bounding-set=-kill", *COORDCTL, *server.option]
     other = ["setpriv", "--reuid=65534", "--clear-groups", "sh", "-c", "echo $$; exec sleep 60 >&- 2>&-"]
@@ -449,7 +449,7 @@ def test_killed_guard_leaves_no_cgroup(start: Start) -> None:
 
 
 def test_key_locked_through_consuls_api_is_listed_and_released(cli: Cli, server: SmallCluster) -> None:
-    def lock(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def lock(*arguments: str) -> subprocess.CompletedProcess[str]:
         return cli.run("lock", *arguments)
 
     with Client(f"{server.address}@{server.pair.public}", timeout=TIMEOUT_S) as client:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from coordd.access.sealing import hash_of
@@ -22,8 +22,6 @@ from tests.support.server.one_server import OneServer
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
-
-T = TypeVar("T")
 
 ROOT, READ_ONLY = "management-secret", "builtin/global-read-only"
 LOGIN = ("login", "--port", "0")
@@ -66,7 +64,7 @@ class Site:
         self.admin("acl", "sso", "setup", self.provider.url, "--client-id", CLIENT_ID, *options)
         self.admin("acl", "sso", "allow", GROUP, "--policy", READ_ONLY)
 
-    def read(self, query: Query, kind: type[T]) -> T:
+    def read[T](self, query: Query, kind: type[T]) -> T:
         option, value = self.cluster.option
         target: dict[str, Any] = {"agent": f"ipc://{value}"} if option == "--agent" else {"servers": [value]}
         with Client(**target, token=ROOT, timeout=TIMEOUT_S) as client:

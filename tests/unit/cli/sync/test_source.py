@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -228,22 +227,16 @@ TOML_1_1 = {
 
 
 @pytest.mark.parametrize("value", TOML_1_1)
-def test_toml_1_1_is_read_or_named_as_the_cause(tmp_path: Path, value: str) -> None:
-    if sys.version_info >= (3, 15):
-        assert read(tmp_path / "a.toml", f"a = {value}\n") == TOML_1_1[value]
-    else:
-        with pytest.raises(ConfigError, match=r"line 1.*only TOML 1\.0 is read"):
-            read(tmp_path / "a.toml", f"a = {value}\n")
+def test_toml_1_1_is_read(tmp_path: Path, value: str) -> None:
+    assert read(tmp_path / "a.toml", f"a = {value}\n") == TOML_1_1[value]
 
 
-INVALID_TOML = ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb."]
-if sys.version_info >= (3, 15):
-    INVALID_TOML += [r'"C:\xampp"', "25:61", "{b\n= 1}"]
+INVALID_TOML = ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb.", r'"C:\xampp"', "25:61", "{b\n= 1}"]
 
 
 @pytest.mark.parametrize("value", INVALID_TOML)
-def test_other_toml_errors_do_not_blame_the_version(tmp_path: Path, value: str) -> None:
-    with pytest.raises(ConfigError, match=r"^(?!.*TOML 1\.0)"):
+def test_invalid_toml_is_refused(tmp_path: Path, value: str) -> None:
+    with pytest.raises(ConfigError, match="TOML"):
         read(tmp_path / "a.toml", f"a = {value}\n")
 
 

@@ -8,7 +8,7 @@ values as a request may have, or until a `Fill` stops it earlier.
 from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import inspect as types
@@ -27,7 +27,6 @@ _SHORT = 8
 _BYTES_PER_VALUE = 12
 """Reserved for each value that is not filled."""
 
-T = TypeVar("T")
 Site = tuple[str, ...]
 
 
@@ -55,7 +54,7 @@ def _type_of(kind: type) -> types.Type:
     return types.type_info(kind)
 
 
-def _cached(function: Callable[..., T]) -> Callable[..., T]:
+def _cached[T](function: Callable[..., T]) -> Callable[..., T]:
     """Cache a function of a type. Types can't be hashed, but `_type_of` keeps them alive."""
     results: dict[tuple[Any, ...], T] = {}
 

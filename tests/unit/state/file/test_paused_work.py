@@ -3,10 +3,10 @@
 import threading
 from collections.abc import Callable
 from contextlib import closing
+from functools import cached_property
 
 import pytest
 
-from coordd.state.file.meter import CachedAttribute
 from coordd.state.rows import Rows
 from tests.support.state.empty import open_state
 
@@ -41,6 +41,6 @@ def test_cached_attribute_is_computed_once_until_it_is_invalidated() -> None:
         rows = machine._rows
         first = rows.places
         assert rows.places is first
-        assert isinstance(Rows.places, CachedAttribute)
+        assert isinstance(Rows.places, cached_property)
         rows.invalidate_prefix_caches()
         assert rows.places is not first

@@ -3,7 +3,6 @@
 import json
 import random
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
@@ -23,7 +22,6 @@ from tests.support.state.empty import open_state
 from tests.support.state.harness import SECOND, entry, hashed
 from tests.unit.state import recording
 
-T = TypeVar("T")
 TERM = 1
 NOW = SECOND
 SERVERS = (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
@@ -35,7 +33,7 @@ _CRITICAL_AFTER = '{"DeregisterCriticalServiceAfter":"1h"}'
 ORDERS = ("ascending", "descending", "random")
 
 
-def in_order(items: Iterable[T], order: str) -> list[T]:
+def in_order[T](items: Iterable[T], order: str) -> list[T]:
     """Return the items in one of `ORDERS`. The random one is the same in every run."""
     result = sorted(items, reverse=order == "descending")
     if order == "random":

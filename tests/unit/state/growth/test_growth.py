@@ -131,7 +131,7 @@ def query_cost(machine: Machine, case: Case, secret: str) -> Cost:
             for permission in machine.required(query):
                 permission.require(authorizer)
             return size_of(machine.query(query, authorizer, accessor).value)
-        except (DeniedError, CompactedError):
+        except DeniedError, CompactedError:
             return 1
 
     return counted(machine, work)

@@ -22,7 +22,7 @@ class Ticket:
     """The groups in which the transaction stores an intent. Empty for a read."""
     start: Callable[[], None]
     started_at: float | None = None
-    blockers: set["Ticket"] = field(default_factory=set)
+    blockers: set[Ticket] = field(default_factory=set)
 
 
 class ConflictQueue:

@@ -10,7 +10,7 @@ With the prefix `m/` in the group metrics:
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,9 +24,7 @@ from coordd.messages.shard_map import ShardMap
 from coordd.state.keys.transactions import first_errors
 from coordd.state.limits import MAX_FAILURE_TEXT
 
-T = TypeVar("T")
 ROOT = ""
-_E = TypeVar("_E", StepError, Failure)
 
 
 class Part(NamedTuple):
@@ -159,7 +157,7 @@ def merge(plan: Plan, results: Mapping[str, Transacted]) -> Transacted:
     ]
     keys.sort(key=lambda row: (row[0], bytes_of(row[1].key)))
 
-    def renumbered(rows: tuple[tuple[int, T], ...]) -> tuple[tuple[int, T], ...]:
+    def renumbered[T](rows: tuple[tuple[int, T], ...]) -> tuple[tuple[int, T], ...]:
         return tuple((plan.root.numbers[step], row) for step, row in rows)
 
     return Transacted(
@@ -189,7 +187,7 @@ def with_reasons(reply: Written, parts: Iterable[Transacted]) -> Written:
     """Restore the reasons of the groups' errors, which the decision's log entry does not hold."""
     known = {(error.code, error.text[:MAX_FAILURE_TEXT]): error.reason for part in parts for error in part.errors}
 
-    def restored(error: _E) -> _E:
+    def restored[E: (StepError, Failure)](error: E) -> E:
         return replace(error, reason=error.reason or known.get((error.code, error.text), ""))
 
     if isinstance(reply.result, Transacted):

@@ -65,7 +65,7 @@ class _Plan:
     """Whether the token loses a permission for a while."""
 
     @classmethod
-    def draw(cls, rng: SeededRandom) -> "_Plan":
+    def draw(cls, rng: SeededRandom) -> _Plan:
         outages = [_LOST_QUORUM, _LOST_QUORUM, _NO_SERVERS, _NEW_CLUSTER, _CUT_OFF, _AGENTS_DOWN, _AGENTS_FROZEN]
         return cls(rng.choice(outages), rng.happens(0.5), rng.happens(0.3), rng.happens(0.2), rng.happens(0.3))
 

@@ -25,7 +25,7 @@ from tests.support.waiting import TIMEOUT_S
 
 _REAL_START, _REAL_JOIN, _REAL_SLEEP = threading.Thread.start, threading.Thread.join, time.sleep
 _REAL_IS_ALIVE = threading.Thread.is_alive
-_running: "VirtualThread | None" = None
+_running: VirtualThread | None = None
 
 
 class Killed(BaseException):

@@ -65,7 +65,7 @@ class _Run:
         self._calm_since = self._writes_until = float("inf")
         self._term = 0
 
-    async def run(self, runs: list["_Run"], ahead_s: float, *, restores: bool) -> None:
+    async def run(self, runs: list[_Run], ahead_s: float, *, restores: bool) -> None:
         """`runs` begins with the root cluster. The replicated time starts `ahead_s` ahead of the clocks."""
         rng, root = self._rng, runs[0]
         await self._client.write(KvPut(self._keys.other_key, b""))  # starts the replicated time

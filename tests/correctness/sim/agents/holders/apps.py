@@ -81,7 +81,7 @@ class App(Process):
             assert task is not None
             self.loop.call_later(self.rng.uniform(0, self.rng.choice([_REQUESTS_S, 2.0])), self._cancel, task)
 
-    def _cancel(self, task: "asyncio.Task[Any]") -> None:
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
         if task.cancel():
             self.record_fault("call cancelled")
             if self.kind == HTTP and self.rng.happens(self.proxy.fault_rate):

@@ -9,7 +9,7 @@ import os
 import shlex
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from unittest import mock
 
 import typer
@@ -20,8 +20,6 @@ from coordd.client.request_types import ClientRequest
 from coordd_cli.core.parsing import typer_compat
 from coordd_cli.program import app
 from tests.correctness.sim.agents.loop import VirtualLoop
-
-T = TypeVar("T")
 
 OPERATOR_HOST = "203.0.113.1"
 
@@ -36,7 +34,7 @@ class Result(NamedTuple):
         return json.loads(self.output)
 
 
-class _Reply(Future[T]):
+class _Reply[T](Future[T]):
     """A future whose `result` runs the schedule, instead of waiting for another thread."""
 
     def __init__(self, loop: VirtualLoop, client: AsyncClient, request: ClientRequest[T]) -> None:
@@ -55,16 +53,16 @@ class BlockingClient(Requests):
         self._loop, self._client = loop, AsyncClient(*arguments, **options)
         self.timeout = self._client.timeout
 
-    def __enter__(self) -> "BlockingClient":
+    def __enter__(self) -> BlockingClient:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def start(self, ask: ClientRequest[T]) -> "Future[T]":
+    def start[T](self, ask: ClientRequest[T]) -> Future[T]:
         return _Reply(self._loop, self._client, ask)
 
-    def ask(self, ask: ClientRequest[T]) -> T:
+    def ask[T](self, ask: ClientRequest[T]) -> T:
         return self.start(ask).result()
 
     def close(self) -> None:
@@ -91,7 +89,7 @@ def run_command(line: str, environ: Mapping[str, str], typed: str = "") -> Resul
     return Result(code or 0, _text(output), _text(errors))
 
 
-def _text(stream: "io.TextIOWrapper[io.BytesIO]") -> str:
+def _text(stream: io.TextIOWrapper[io.BytesIO]) -> str:
     return stream.buffer.getvalue().decode().strip()
 
 

@@ -38,7 +38,7 @@ class _WouldBlockError(Exception):
 class ServerProcess:
     """One server process, from its start to its exit. The constructor raises what `Daemon` raises."""
 
-    current: ClassVar["ServerProcess | None"] = None
+    current: ClassVar[ServerProcess | None] = None
     """The process whose code is running. The virtual sockets and threads belong to it."""
 
     def __init__(self, config: Path, ip: str, switch: Switch, rng: SeededRandom, on_log: OnLog) -> None:
@@ -60,7 +60,7 @@ class ServerProcess:
         self._iterate_after(_LATENCY_S)
 
     @classmethod
-    def get_current(cls) -> "ServerProcess":
+    def get_current(cls) -> ServerProcess:
         assert cls.current is not None, "only a server may use this"
         return cls.current
 

@@ -312,7 +312,7 @@ class Site:
         """Return the node and port of each instance in an agent's DNS."""
         try:
             records = self.loop.run_until_complete(agent.process.dns("web.service.coord", "SRV")).rr
-        except (ConnectionError, TimeoutError):  # an agent reopens its listeners when it gets a new id
+        except ConnectionError, TimeoutError:  # an agent reopens its listeners when it gets a new id
             return set()
         return {(str(record.rdata.target).partition(".")[0].lower(), record.rdata.port) for record in records}
 

@@ -45,7 +45,7 @@ class _Plan:
     """The method of a neighbour's requests for a value of several packets, or ""."""
 
     @classmethod
-    def draw(cls, rng: SeededRandom, faults: list[str]) -> "_Plan":
+    def draw(cls, rng: SeededRandom, faults: list[str]) -> _Plan:
         """Draw the parameters together, because some faults have an effect only under load."""
         fault = rng.choice([*faults, *(name for name, weight in _EXTRA_WEIGHTS.items() for _ in range(weight))])
         return cls(

@@ -50,7 +50,7 @@ class Version:
     since: int
     """The replicated time at which the version was written or replaced."""
     is_latest: bool = False
-    replaced: "Version | None" = None
+    replaced: Version | None = None
     was_ephemeral: bool = False
     is_kept: bool = True
 
