@@ -16,6 +16,22 @@ from coordd_agent.views.prepared_queries import instances_query
 from coordd_agent.views.remote import AnyQuery
 
 
+class _Records:
+    """An answer's records, indexed so that explaining an instance takes constant time."""
+
+    def __init__(self, records: list[Record]) -> None:
+        self.all = records
+        self.has_addresses = any(record.rr.type in (A, AAAA) for record in records)
+        self.positions: dict[tuple[str, str], int] = {}
+        """The position of each instance's first record, by node name and id."""
+        self.first_at: dict[str, Instance] = {}
+        """The first instance with each address."""
+        for position, record in enumerate(records):
+            if (instance := record.instance) is not None:
+                self.positions.setdefault((instance.node.name, instance.id), position)
+                self.first_at.setdefault(instance.address or instance.node.address, instance)
+
+
 def trace(
     question: Question, answer: DnsAnswer, views: Views, settings: DnsSettings, ages: Mapping[AnyQuery, float]
 ) -> DnsTrace:
@@ -27,12 +43,13 @@ def trace(
     query, verdicts = _verdicts(
         parse(question.name, question.qtype, settings.domains, settings.datacenter, views.joined_name), views, settings
     )
+    records = _Records(answer.records)
     instances = []
     for instance, reason in verdicts:
         omission = (
             reason
-            or _unresolved(instance, question.qtype, answer.records, views)
-            or _not_in_packet(instance, answer.records, kept, maximum, limit)
+            or _unresolved(instance, question.qtype, records, views)
+            or _not_in_packet(instance, records, kept, maximum, limit)
         )
         address = instance.address or instance.node.address
         instances.append(
@@ -66,37 +83,35 @@ def _verdicts(
     return instances_query(prepared[0]), views.verdicts(prepared[0], origin or "") or ()
 
 
-def _unresolved(instance: Instance, qtype: int, records: list[Record], views: Views) -> str:
+def _unresolved(instance: Instance, qtype: int, records: _Records, views: Views) -> str:
     """Return a reason if the answer has chosen the instance's host name, but has no address for it, or else ""."""
-    if qtype not in (A, AAAA, ANY) or any(record.rr.type in (A, AAAA) for record in records):
+    if qtype not in (A, AAAA, ANY) or records.has_addresses:
         return ""
     address = instance.address or instance.node.address
-    if records:
-        is_chosen = records[0].instance == instance
+    if records.all:
+        is_chosen = records.all[0].instance == instance
     else:  # a name that also has an IP address gets no CNAME
         is_chosen = any(lookup.host == make.host_name(address) for lookup in views.used_hosts)
     if not is_chosen:
         return ""
     reason = f"the host name {address} has no {'AAAA' if qtype == AAAA else 'A'} record in DNS, or its lookup failed"
-    return f"{reason}; the answer has only a CNAME" if records else reason
+    return f"{reason}; the answer has only a CNAME" if records.all else reason
 
 
-def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum: int, limit: int) -> str:
+def _not_in_packet(instance: Instance, records: _Records, kept: int, maximum: int, limit: int) -> str:
     """Return why a usable instance is not among the first `kept` records, or "" if it is."""
-    position = next((index for index, record in enumerate(records) if record.instance == instance), None)
+    position = records.positions.get((instance.node.name, instance.id))
     if position is not None:
         return (
             ""
             if position < kept
-            else f"{kept} of {len(records)} records fit into {maximum} bytes; they are chosen at random"
+            else f"{kept} of {len(records.all)} records fit into {maximum} bytes; they are chosen at random"
         )
     address = instance.address or instance.node.address
-    others = (record.instance for record in records if record.instance is not None)
-    twin = next((other for other in others if (other.address or other.node.address) == address), None)
-    if twin is not None:
-        return f"has the same {'port' if records[0].rr.type == SRV else 'address'} as {twin.id} on {twin.node.name}"
+    if (twin := records.first_at.get(address)) is not None:
+        return f"has the same {'port' if records.all[0].rr.type == SRV else 'address'} as {twin.id} on {twin.node.name}"
     if make.ip_of(address) is None:
         return f"has the host name {address}: an answer has addresses, or one host name"
-    if limit and len(records) == limit:
+    if limit and len(records.all) == limit:
         return f"an answer has at most {limit} records; they are chosen at random"
     return f"{address} does not match the query type"

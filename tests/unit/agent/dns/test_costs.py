@@ -29,6 +29,24 @@ A_RECORD = b"\0\1\0\1\0\0\1\0\0\4\x0a\0\0\1"
 LONGEST_NAME = b"\x3e" + b"\x3e".join([b"a" * 62] * 4) + b"\0"
 
 
+def executed_lines(work: Callable[[], object]) -> int:
+    """Count the lines that `work` runs. Unlike `measured`, this sees loops that call no function."""
+    lines = 0
+
+    def count(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return count
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return lines
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("function", [records.ip_of, records.domain_name, records.host_name])
 def test_memoized_addresses_are_bounded_in_bytes(function: Callable[[str], object]) -> None:
@@ -58,20 +76,17 @@ def test_random_names_fill_only_the_packet_cache() -> None:
 )
 def test_query_with_thousands_of_parts_is_cheap(additional: bytes) -> None:
     resolver, packet = Resolver(large(1), DnsSettings()), question().to_wire()
-    lines = 0
+    query = packet[:10] + b"\0\1" + packet[12:] + additional
+    assert executed_lines(lambda: resolver.reply(query, Transport.TCP, HOST)) < 10_000
 
-    def count(*_: object) -> Any:
-        nonlocal lines
-        lines += 1
-        return count
 
-    before = sys.gettrace()
-    sys.settrace(count)  # these loops call no function, so `measured` would not see them
-    try:
-        resolver.reply(packet[:10] + b"\0\1" + packet[12:] + additional, Transport.TCP, HOST)
-    finally:
-        sys.settrace(before)
-    assert lines < 10_000
+@pytest.mark.parametrize("qtype", ["A", "AAAA", "SRV"])
+def test_trace_costs_the_same_for_each_instance(qtype: str) -> None:
+    def lines_of_trace(count: int) -> int:
+        resolver, packet = Resolver(large(count), DnsSettings()), question("big.service.coord", qtype).to_wire()
+        return executed_lines(lambda: asyncio.run(resolver.trace(packet)))
+
+    assert lines_of_trace(400) < 5 * lines_of_trace(100)
 
 
 def test_reverse_lookup_does_not_scan_the_nodes() -> None:
