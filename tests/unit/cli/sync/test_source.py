@@ -236,7 +236,7 @@ INVALID_TOML = ["", "{= 1}", r'"C:\Users"', "10.0.0.10:8080", "1\nb.", r'"C:\xam
 
 @pytest.mark.parametrize("value", INVALID_TOML)
 def test_invalid_toml_is_refused(tmp_path: Path, value: str) -> None:
-    with pytest.raises(ConfigError, match="TOML"):
+    with pytest.raises(ConfigError, match=r"a\.toml: .*\(at "):
         read(tmp_path / "a.toml", f"a = {value}\n")
 
 
