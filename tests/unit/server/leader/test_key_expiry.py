@@ -1,7 +1,7 @@
 """The leader dates puts with a TTL, and deletes their keys on time."""
 
-from collections.abc import Callable
-from itertools import count
+from collections.abc import Callable, Iterable
+from itertools import batched, count
 
 import msgspec
 import pytest
@@ -251,6 +251,43 @@ def test_chunks_follow_each_other_without_waiting_for_a_tick(leader: RequestHarn
     assert (keys(leader), chunk_sizes(leader, before)) == ((), [256, 256, 256, 232])
 
 
+def commit_round(server: RequestHarness, commands: Iterable[c.Command]) -> None:
+    """Send commands, and let 100 ms pass with one round trip to the followers."""
+    for command in commands:
+        server.enqueue(write(command))
+    server.now, server.wall = server.now + 0.1, server.wall + 0.1
+    server.peers_respond, server.loop._tick_at = False, server.now
+    server.run()
+    server.peers_respond = True
+    server.deliver_peer_responses()
+    server.run_once()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "per_round"), [(0, 600), (100_000, 20)], ids=["many keys", "large values"])
+def test_expiry_keeps_up_with_batched_writes(leader: RequestHarness, size: int, per_round: int) -> None:
+    names, stored = count(), []
+    for _ in range(36):
+        puts = (put(f"k{next(names)}", 1, bytes(size)) for _ in range(per_round))
+        steps = batched((c.Step(change=each) for each in puts), per_round // 5, strict=True)
+        commit_round(leader, map(c.Transaction, steps))
+        stored.append(leader.node.machine.expiring_keys)
+    assert stored[3] >= 2 * per_round, "the writes are accepted"
+    assert stored[-1] <= max(stored[:24]), stored
+
+
+def test_earlier_writes_do_not_enlarge_the_first_round_of_a_mass_expiry(leader: RequestHarness) -> None:
+    leader.write_all(put("k-early", 1))
+    leader.advance(1.3)
+    write_many(leader, 1000)
+    leader.advance(0.9)
+    stored = []
+    for _ in range(8):
+        commit_round(leader, ())
+        stored.append(leader.node.machine.expiring_keys)
+    assert sorted(set(stored)) == [0, 232, 488, 744, 1000]
+
+
 def limit_space(server: RequestHarness, monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     monkeypatch.setattr(server.node.reserve, "has_free", lambda size: False)
     monkeypatch.setattr(deletion_space, "room_to_apply", lambda reserve, machine: Room(room, room))
@@ -296,8 +333,7 @@ def test_unfinished_pass_ends_with_the_last_key(leader: RequestHarness) -> None:
     """Otherwise its date would apply to later keys, although the clocks were corrected."""
     leader.write_all(put("k", 600))
     expiry, machine = leader.duties.key_expiry, leader.node.machine
-    command = expiry.tick(machine, int((leader.wall + DAY) * 1e9), 0, leader.now)
-    assert command is not None
+    (command,) = expiry.tick(machine, int((leader.wall + DAY) * 1e9), 0, leader.now)
     expiry.refused(command)
     leader.write_all(c.KvDelete("k"))
     leader.advance(0.1)
