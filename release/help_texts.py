@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import typer
 from typer.core import TyperGroup
 
-from coordd_cli.core.parsing.typer_compat import Command, Context
+from coordd_cli.core.parsing.typer_click import Command, Context
 from coordd_cli.program import app
 
 WIDTH = 100_000

@@ -5,8 +5,7 @@ from typing import Annotated
 import typer
 
 from coordd_cli.core.call import Call, UsageError, command
-from coordd_cli.core.parsing import typer_compat
-from coordd_cli.core.parsing.typer_compat import COMPLETE
+from coordd_cli.core.parsing import typer_click
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -20,16 +19,16 @@ def completion(
 
     if shell not in SHELLS:
         raise UsageError(f"there is no completion for {shell!r}; give one of {', '.join(SHELLS)}")
-    program = typer_compat.get_current_context().find_root().command
-    print(COMPLETERS[shell](program, {}, "coordctl", COMPLETE).source())
+    print(COMPLETERS[shell](typer_click.get_current_context().find_root().command).source())
 
 
-def answer(program: typer_compat.Command, question: str) -> int:
+def answer(program: typer_click.Command, question: str) -> int:
     """Handle a shell's completion request in click's format, which the script expects."""
-    from click.shell_completion import add_completion_class, shell_complete
-
     from coordd_cli.core.parsing.shell_completion import COMPLETERS
 
-    for completer in COMPLETERS.values():
-        add_completion_class(completer)
-    return shell_complete(program, {}, "coordctl", COMPLETE, question)
+    shell, _, instruction = question.partition("_")
+    if shell not in SHELLS or instruction not in ("source", "complete"):
+        return 1
+    completer = COMPLETERS[shell](program)
+    typer.echo((completer.source() if instruction == "source" else completer.complete()).encode())
+    return 0

@@ -11,8 +11,17 @@ from typing import Annotated
 import typer
 
 from coordd.processes.terminal import protect_terminal
-from coordd_cli.core.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
-from coordd_cli.core.parsing.typer_compat import COMPLETE, HAS_OWN_CLICK
+from coordd_cli.core.call import (
+    AGENT,
+    COMPLETE,
+    CONSISTENCY,
+    DATACENTER,
+    OUTPUT,
+    SERVERS,
+    TIMEOUT,
+    TOKEN_FILE,
+    remember_options,
+)
 from coordd_cli.tree import CommandTree
 
 _UNWRITTEN = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
@@ -23,7 +32,6 @@ app = typer.Typer(
     no_args_is_help=True,
     context_settings={"help_option_names": ["--help", "-h"]},
     add_completion=False,
-    suggest_commands=HAS_OWN_CLICK,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     help="""Service discovery, health, keys and locks.

@@ -19,7 +19,7 @@ from typer.core import TyperCommand
 from typer.models import CommandInfo, TyperInfo
 
 from coordd_cli.core.exits import ExitCode
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from coordd_cli.core.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.core.render import Renderer
 from coordd_cli.index import COMMANDS, GROUPS
@@ -34,31 +34,29 @@ class CommandTree(Noun):
         explain_options(self)
 
     def make_context(
-        self, info_name: str | None, args: list[str], parent: typer_compat.Context | None = None, **extra: Any
-    ) -> typer_compat.Context:
+        self, info_name: str | None, args: list[str], parent: typer_click.Context | None = None, **extra: Any
+    ) -> typer_click.Context:
         with _usage_errors_as_json():
             return super().make_context(info_name, args, parent, **extra)
 
-    def invoke(self, ctx: typer_compat.Context) -> Any:
+    def invoke(self, ctx: typer_click.Context) -> Any:
         with _usage_errors_as_json():
             return super().invoke(ctx)
 
-    def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
+    def headings(self, ctx: typer_click.Context) -> Mapping[str, Iterable[str]]:
         return GROUPS
 
     def help_of(self, name: str) -> str:
         return COMMANDS[name].help
 
-    def shell_complete(self, ctx: typer_compat.Context, incomplete: str) -> list[Any]:
+    def shell_complete(self, ctx: typer_click.Context, incomplete: str) -> list[Any]:
         """Complete commands and options as click does, but without loading the commands."""
-        from click.shell_completion import CompletionItem
-
         names = [
-            CompletionItem(name, help=TyperCommand(name, help=entry.help).get_short_help_str())
+            typer_click.CompletionItem(name, help=TyperCommand(name, help=entry.help).get_short_help_str())
             for name, entry in COMMANDS.items()
             if name.startswith(incomplete)
         ]
-        return [*names, *typer_compat.Command.shell_complete(self, ctx, incomplete)]
+        return [*names, *typer_click.Command.shell_complete(self, ctx, incomplete)]
 
 
 @contextmanager
@@ -66,7 +64,7 @@ def _usage_errors_as_json() -> Iterator[None]:
     """Print the errors that click finds as JSON if that was asked for. Without arguments, the error is the help."""
     try:
         yield
-    except typer_compat.UsageError as error:
+    except typer_click.UsageError as error:
         if not sys.argv[1:] or not _wants_json(sys.argv[1:], os.environ):
             raise
         Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
@@ -84,13 +82,13 @@ def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
     return (formats or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
 
 
-class _LazyCommands(Mapping[str, typer_compat.Command]):
+class _LazyCommands(Mapping[str, typer_click.Command]):
     """The subcommands of a command by name. Each is built on first access."""
 
-    def __init__(self, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
+    def __init__(self, builders: Mapping[str, Callable[[], typer_click.Command]]) -> None:
         self._builders = {name: cache(build) for name, build in builders.items()}
 
-    def __getitem__(self, name: str) -> typer_compat.Command:
+    def __getitem__(self, name: str) -> typer_click.Command:
         return self._builders[name]()
 
     def __contains__(self, name: object) -> bool:
@@ -103,11 +101,11 @@ class _LazyCommands(Mapping[str, typer_compat.Command]):
         return len(self._builders)
 
 
-def _set_subcommands(noun: Noun, builders: Mapping[str, Callable[[], typer_compat.Command]]) -> None:
-    noun.commands = cast(MutableMapping[str, typer_compat.Command], _LazyCommands(builders))  # click only reads it
+def _set_subcommands(noun: Noun, builders: Mapping[str, Callable[[], typer_click.Command]]) -> None:
+    noun.commands = cast(MutableMapping[str, typer_click.Command], _LazyCommands(builders))  # click only reads it
 
 
-def _load(name: str) -> typer_compat.Command:
+def _load(name: str) -> typer_click.Command:
     """Import and build a top-level command."""
     entry = COMMANDS[name]
     module, _, member = entry.target.rpartition(".")
@@ -117,13 +115,13 @@ def _load(name: str) -> typer_compat.Command:
     return _build_verb(CommandInfo(name, callback=target, help=f"{entry.help}\n\n{getdoc(target) or ''}"))
 
 
-def _build_verb(declared: CommandInfo) -> typer_compat.Command:
+def _build_verb(declared: CommandInfo) -> typer_click.Command:
     parent = typer.Typer(rich_markup_mode=None)
     parent.registered_commands.append(declared)
     return _build_only_child(parent)
 
 
-def _build_noun(declared: TyperInfo) -> typer_compat.Command:
+def _build_noun(declared: TyperInfo) -> typer_click.Command:
     """Build a noun, and leave its subcommands for later."""
     assert declared.typer_instance is not None
     verbs, nouns = declared.typer_instance.registered_commands, declared.typer_instance.registered_groups
@@ -144,7 +142,7 @@ def _name_of(verb: CommandInfo) -> str:
     return verb.name or typer.main.get_command_name(verb.callback.__name__)
 
 
-def _build_only_child(parent: typer.Typer) -> typer_compat.Command:
+def _build_only_child(parent: typer.Typer) -> typer_click.Command:
     (command,) = typer.main.get_group(parent).commands.values()
     complete(command)
     return command

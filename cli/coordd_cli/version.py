@@ -6,7 +6,7 @@ import typer
 
 from coordd.version import version as installed
 from coordd_cli.core.call import Call, command
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 
 
 @command
@@ -16,7 +16,7 @@ def help_(
 ) -> None:
     from coordd_cli.core.parsing.command_groups import show_help
 
-    above = typer_compat.get_current_context().parent
+    above = typer_click.get_current_context().parent
     if above is not None:
         show_help(above, words or ())
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import typer
 from typer.core import TyperGroup
 
-from coordd_cli.core.parsing.typer_compat import Context, UsageError
+from coordd_cli.core.parsing.typer_click import Context, UsageError
 from coordd_cli.program import app
 from tests.lint.definitions import ROOT, modules
 

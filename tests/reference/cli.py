@@ -2,12 +2,11 @@
 
 import inspect
 import re
-import warnings
 from collections.abc import Iterator
 
 from typer.core import TyperGroup
 
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from tests.reference import markdown
 
 _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\]")
@@ -15,12 +14,6 @@ _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\
 
 
 def page() -> str:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # typer uses parts of click that are deprecated
-        return _page()
-
-
-def _page() -> str:
     import typer
 
     from coordd_cli.index import GROUPS
@@ -28,7 +21,7 @@ def _page() -> str:
 
     root = typer.main.get_command(app)
     assert isinstance(root, TyperGroup)
-    context = typer_compat.Context(root, info_name="coordctl")
+    context = typer_click.Context(root, info_name="coordctl")
     index = markdown.table(
         ("Topic", "Commands"),
         ((topic, ", ".join(f"[{name}](#coordctl-{name})" for name in names)) for topic, names in GROUPS.items()),
@@ -40,13 +33,13 @@ def _page() -> str:
     return markdown.page("coordctl", [index, shared, _parameters(context), *_subcommands(context)])
 
 
-def _subcommands(parent: typer_compat.Context) -> Iterator[str]:
+def _subcommands(parent: typer_click.Context) -> Iterator[str]:
     group = parent.command
     for name in group.list_commands(parent) if isinstance(group, TyperGroup) else ():
         command = group.get_command(parent, name)
         if command.hidden:
             continue
-        context = typer_compat.Context(command, parent, info_name=name)
+        context = typer_click.Context(command, parent, info_name=name)
         path = " ".join(_names(context))
         yield f"{'##' if parent.parent is None else '###'} {path}"
         yield from map(_paragraph, inspect.cleandoc(command.help or "").split("\n\n"))
@@ -54,7 +47,7 @@ def _subcommands(parent: typer_compat.Context) -> Iterator[str]:
         yield from _subcommands(context)
 
 
-def _names(context: typer_compat.Context) -> list[str]:
+def _names(context: typer_click.Context) -> list[str]:
     return [*(_names(context.parent) if context.parent else ()), context.info_name or ""]
 
 
@@ -65,7 +58,7 @@ def _paragraph(text: str) -> str:
     return markdown.prose(text)
 
 
-def _parameters(context: typer_compat.Context) -> str:
+def _parameters(context: typer_click.Context) -> str:
     rows = []
     for parameter in context.command.params:
         if (record := parameter.get_help_record(context)) is not None:

@@ -85,6 +85,8 @@ SHARED: dict[str, Any] = {
     "datacenter": DATACENTER,
 }
 """The options of every command, by the names of their parameters."""
+COMPLETE = "_COORDCTL_COMPLETE"
+"""The environment variable by which the shell asks for a completion."""
 _LINUX_ONLY = ("dev", "demo", "setup", "install-units")
 _STREAMING = ("template", "watch")
 """Commands whose warnings can't wait for the exit, except with --once."""

@@ -10,7 +10,7 @@ from coordd.errors import ConflictError
 from coordd.messages.autopilot import AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.command import Done
 from coordd_cli.core.call import Call, UsageError, command
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from coordd_cli.core.parsing.values import milliseconds
 
 _ATTEMPTS = 5
@@ -21,7 +21,7 @@ _BOOLEAN = "true|false"
 class SetConfigCommand(TyperCommand):
     """Reads a boolean option without a value as true, as Consul's commands do."""
 
-    def parse_args(self, ctx: typer_compat.Context, args: list[str]) -> list[str]:
+    def parse_args(self, ctx: typer_click.Context, args: list[str]) -> list[str]:
         names = {name.lstrip("-") for param in self.params if param.metavar == _BOOLEAN for name in param.opts}
         completed = [
             f"{word}=true" if word.startswith("-") and word.lstrip("-") in names and following.startswith("-") else word

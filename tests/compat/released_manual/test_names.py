@@ -22,7 +22,7 @@ from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.settings import AgentSettings
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from coordd_cli.core.settings import CliSettings
 from coordd_cli.program import app
 from tests.compat.released_manual import breaks, manual
@@ -118,11 +118,11 @@ def imports_of_the_hooks() -> Checked:
 
 def _options_of(words: tuple[str, ...]) -> set[str] | None:
     """Return the options of a command of coordctl, or None if there is no such command."""
-    context = typer_compat.Context(typer.main.get_command(app))
+    context = typer_click.Context(typer.main.get_command(app))
     for word in words:
         if not (isinstance(context.command, TyperGroup) and (command := context.command.get_command(context, word))):
             return None
-        context = typer_compat.Context(command, context)
+        context = typer_click.Context(command, context)
     return {name for parameter in context.command.params for name in (*parameter.opts, *parameter.secondary_opts)}
 
 
@@ -192,7 +192,6 @@ KINDS: dict[Callable[[], Checked], int] = {
 """The minimum count of each kind shows that the page was understood."""
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # typer uses parts of click that are deprecated
 def test_documented_names_exist_unless_the_changelog_says_otherwise() -> None:
     missing = set()
     for kind, minimum in KINDS.items():

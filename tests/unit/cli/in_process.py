@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 import typer
 
-from coordd_cli.core.parsing.typer_compat import COMPLETE
+from coordd_cli.core.call import COMPLETE
 from coordd_cli.program import app
 
 TIMEOUTS = (

@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
-from coordd_cli.core.parsing import empty_values, typer_compat
+from coordd_cli.core.parsing import empty_values, typer_click
 from coordd_cli.program import app
 from tests.unit.cli.empty_value_cases import CASES
 
@@ -25,8 +25,8 @@ INVALID_SERVER = "--server takes ADDRESS@KEY"
 class Target:
     """An argument, or an option with a value, in the context of its command."""
 
-    context: typer_compat.Context
-    parameter: typer_compat.Parameter
+    context: typer_click.Context
+    parameter: typer_click.Parameter
 
     @property
     def label(self) -> str:
@@ -44,7 +44,7 @@ class Target:
         """Parse these words after the command's name, and return the error, or ""."""
         try:
             self.context.command.make_context(self.context.info_name, list(words), self.context.parent)
-        except typer_compat.UsageError as error:
+        except typer_click.UsageError as error:
             return error.format_message()
         return ""
 
@@ -64,20 +64,20 @@ class Target:
                 yield [*before, "x", ""]
 
 
-def targets_below(context: typer_compat.Context) -> Iterator[Target]:
+def targets_below(context: typer_click.Context) -> Iterator[Target]:
     command = context.command
     for parameter in command.params:
         if not (isinstance(parameter, TyperOption) and parameter.is_flag):
             yield Target(context, parameter)
     if isinstance(command, TyperGroup):
         for name, subcommand in command.commands.items():
-            yield from targets_below(typer_compat.Context(subcommand, info_name=name, parent=context))
+            yield from targets_below(typer_click.Context(subcommand, info_name=name, parent=context))
 
 
 @pytest.fixture(scope="module")
 def targets() -> list[Target]:
     settings = app.info.context_settings or {}
-    targets = list(targets_below(typer_compat.Context(typer.main.get_command(app), info_name="coordctl", **settings)))
+    targets = list(targets_below(typer_click.Context(typer.main.get_command(app), info_name="coordctl", **settings)))
     assert {"coordctl --server", "kv --output", "kv put KEY", "acl token create --role"} <= {t.name for t in targets}
     return targets
 

@@ -788,7 +788,7 @@ def command_modules(loaded: set[str]) -> set[str]:
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
     shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
-    assert re.findall(r"ACCESSOR (?:<str> )? (.*)", shown) == ["The token's accessor, not its secret.  [required]"]
+    assert re.findall(r"ACCESSOR  (.*)", shown) == ["The token's accessor, not its secret.  [required]"]
 
 
 def test_help_lists_the_commands_first_and_then_all_exit_codes(environment: Environment) -> None:
@@ -806,7 +806,7 @@ def test_global_options_appear_only_in_the_top_level_help(environment: Environme
     )  # `dev` has its own option of this name
 
 
-UNNEEDED = {"rich", "dnslib", "asyncio", "aiohttp", "sqlite3", "structlog"}
+UNNEEDED = {"rich", "dnslib", "asyncio", "aiohttp", "sqlite3", "structlog", "pydantic"}
 TAB = {"_COORDCTL_COMPLETE": "bash_complete", "COMP_WORDS": "coordctl ", "COMP_CWORD": "1"}
 
 
@@ -824,6 +824,20 @@ def test_command_loads_no_other_command(server: SmallCluster, environment: Envir
     assert built == ["list"]
     assert command_modules(loaded) == {"index", "keys"}
     assert not loaded & {*UNNEEDED, "tomllib"}
+
+
+@pytest.mark.parametrize(
+    "command", ["kv get a", "kv put a b --cas 0 --ttl 1m", "lock a --limit 2 -- true", "services list", "kv get --help"]
+)
+def test_command_loads_no_pydantic(agent: SmallCluster, environment: Environment, command: str) -> None:
+    built, loaded = loaded_by(*agent.option, *command.split(), environment=environment, check=False)
+    assert built
+    assert "pydantic" not in loaded
+
+
+def test_completion_of_a_key_loads_no_pydantic(environment: Environment) -> None:
+    built, loaded = loaded_by(environment=environment | TAB | {"COMP_WORDS": "coordctl kv get ", "COMP_CWORD": "3"})
+    assert (built, "pydantic" in loaded) == (["get"], False)
 
 
 @pytest.mark.parametrize("command", ["kv get a", "lock a -- true"])

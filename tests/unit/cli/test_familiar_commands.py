@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperGroup
 
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
-from coordd_cli.core.parsing import suggestions, typer_compat
+from coordd_cli.core.parsing import suggestions, typer_click
 from coordd_cli.program import app
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli import in_process
@@ -146,7 +146,7 @@ def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[s
 def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     root = typer.main.get_command(app)
     tried = 0
-    for words, command in commands_below(typer_compat.Context(root, info_name="coordctl")):
+    for words, command in commands_below(typer_click.Context(root, info_name="coordctl")):
         wanted = [parameter for parameter in command.params if parameter.required]
         if not wanted or words == ["lock", "run"]:  # `run` is never typed
             continue
@@ -158,14 +158,14 @@ def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert tried > 40
 
 
-def commands_below(context: typer_compat.Context) -> Iterator[tuple[list[str], typer_compat.Command]]:
+def commands_below(context: typer_click.Context) -> Iterator[tuple[list[str], typer_click.Command]]:
     """Yield every leaf command, with the words that lead to it."""
     assert isinstance(context.command, TyperGroup)
     for name in context.command.list_commands(context):
         command = context.command.get_command(context, name)
         assert command is not None
         if isinstance(command, TyperGroup):
-            inner = typer_compat.Context(command, info_name=name, parent=context)
+            inner = typer_click.Context(command, info_name=name, parent=context)
             yield from (([name, *words], leaf) for words, leaf in commands_below(inner))
         else:
             yield [name], command
@@ -174,7 +174,7 @@ def commands_below(context: typer_compat.Context) -> Iterator[tuple[list[str], t
 def test_suggested_commands_exist() -> None:
     root = typer.main.get_command(app)
     for typed in (*suggestions.CONSUL.values(), *suggestions.OTHERS.values()):
-        context, command = typer_compat.Context(root, info_name="coordctl"), root
+        context, command = typer_click.Context(root, info_name="coordctl"), root
         for word in re.split(r"[ ,;]", typed):
             if not isinstance(command, TyperGroup) or not re.fullmatch("[a-z-]+", word) or word.startswith("-"):
                 break

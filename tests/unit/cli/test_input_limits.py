@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import NamedTuple, get_args
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -34,7 +34,7 @@ from coordd.settings.config import build, from_string, load, setting, table
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import from_http
 from coordd_cli.core.call import SHARED
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from coordd_cli.core.parsing.values import milliseconds, parse_fence
 from coordd_cli.keys.commands.txn import _words
 from coordd_cli.keys.sync.source import read_source
@@ -357,28 +357,26 @@ READERS = {
 
 
 def parameters(
-    command: typer_compat.Command | None = None, path: str = ""
-) -> Iterator[tuple[str, typer_compat.Parameter]]:
+    command: typer_click.Command | None = None, path: str = ""
+) -> Iterator[tuple[str, typer_click.Parameter]]:
     """Yield all parameters, each with its command and name. Shared options come only once."""
     command = command or typer.main.get_command(app)
     yield from ((f"{path} {each.name}", each) for each in command.params if not path or each.name not in SHARED)
     if isinstance(command, TyperGroup):
-        context = typer_compat.Context(command)
+        context = typer_click.Context(command)
         for name in command.list_commands(context):
             yield from parameters(command.get_command(context, name), f"{path} {name}".strip())
 
 
-def conversion(parameter: typer_compat.Parameter) -> object:
-    """Return the parser of a parameter, or else its type, under any version of typer."""
-    if declared := getattr(parameter, "type_descriptor", None):
-        return declared.parameter_info.parser or (get_args(declared.annotation) or [declared.annotation])[0]
-    types = {"path": Path, "file": Path, "directory": Path, "integer": int, "int": int, "float": float}
-    return getattr(parameter.type, "func", None) or types.get(parameter.type.name.split()[0])
+def conversion(parameter: typer_click.Parameter) -> object:
+    """Return the parser of a parameter, or else its type."""
+    declared = parameter.type_descriptor
+    return declared.parameter_info.parser or declared.item_type
 
 
 @pytest.mark.slow
 def test_every_parameter_that_names_a_file_is_known() -> None:
-    def names_a_file(parameter: typer_compat.Parameter) -> bool:
+    def names_a_file(parameter: typer_click.Parameter) -> bool:
         text = f"{parameter.metavar} {getattr(parameter, 'help', '')}"
         return conversion(parameter) is Path or bool(re.search(r"[@|]FILE|IN:OUT", text))
 

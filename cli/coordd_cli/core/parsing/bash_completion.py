@@ -44,7 +44,7 @@ class BashWords(BashComplete):
         words, self._stays = joined([*args, incomplete])
         return words[:-1], words[-1]
 
-    def format_completion(self, item: CompletionItem[Any]) -> str:  # no generic class before click 8.4
+    def format_completion(self, item: CompletionItem[Any]) -> str:
         stays = self._stays.partition("=")[2] if self._stays.startswith("-") else self._stays
         item.value = str(item.value).removeprefix(stays)
         return super().format_completion(item)

@@ -1,4 +1,4 @@
-"""Change how typer and click read a command line, with nouns such as `kv` and their verbs.
+"""Change how typer reads a command line, with nouns such as `kv` and their verbs.
 
 - A noun without a verb does what its verb `list` does. If it has none, its help is shown.
 - `help` and `version` may follow any noun. The options that all commands share may follow any word.
@@ -10,16 +10,15 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from inspect import signature
 from typing import Any
 
 import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
-from typer.models import ArgumentInfo
 
 from coordd.processes.advice import command_line, shell_command
 from coordd_cli.core.call import SHARED, Call, command
-from coordd_cli.core.parsing import suggestions, typer_compat
+from coordd_cli.core.parsing import suggestions, typer_click
+from coordd_cli.core.parsing.conversion import convert_without_pydantic
 from coordd_cli.core.parsing.empty_values import refuse_empty_value
 from coordd_cli.core.parsing.repeated_options import collecting_all_values, refuse_repeated_options
 from coordd_cli.core.parsing.values import in_range
@@ -28,6 +27,7 @@ _MAXIMA = ("rows", "limit", "keep")
 """Options for which a huge count means "all", and is not refused."""
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
+_TYPE_NAMES = {str: "TEXT", int: "INTEGER"}
 _BEFORE_SEPARATOR = "coordd.arguments_before_separator"
 _SEPARATOR_OMITTED = "coordd.separator_omitted"
 
@@ -42,18 +42,18 @@ def noun(help: str = "") -> typer.Typer:
 class Noun(TyperGroup):
     """A command that has commands of its own, such as `kv`."""
 
-    def get_command(self, ctx: typer_compat.Context, cmd_name: str) -> typer_compat.Command | None:
+    def get_command(self, ctx: typer_click.Context, cmd_name: str) -> typer_click.Command | None:
         root = ctx.find_root()
         if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
             return root.command.get_command(root, cmd_name)
         return self.commands[cmd_name] if cmd_name in self.commands else None
 
-    def list_commands(self, ctx: typer_compat.Context) -> list[str]:
+    def list_commands(self, ctx: typer_click.Context) -> list[str]:
         return list(self.commands)  # typer's method would build them
 
     def resolve_command(
-        self, ctx: typer_compat.Context, args: list[str]
-    ) -> tuple[str | None, typer_compat.Command | None, list[str]]:
+        self, ctx: typer_click.Context, args: list[str]
+    ) -> tuple[str | None, typer_click.Command | None, list[str]]:
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             verbs = self.list_commands(ctx)
             hint = suggestions.command_for(_words(ctx), args, verbs)
@@ -64,7 +64,7 @@ class Noun(TyperGroup):
                 ctx.fail(hint)
         return super().resolve_command(ctx, args)
 
-    def _as_listing(self, ctx: typer_compat.Context, name: str) -> str:
+    def _as_listing(self, ctx: typer_click.Context, name: str) -> str:
         """Return a suggestion for `coordctl services web`, or "" if there is nothing to list here."""
         verb = next((each for each in _LISTING if each in self.list_commands(ctx)), None)
         listing = verb and self.get_command(ctx, verb)
@@ -74,11 +74,11 @@ class Noun(TyperGroup):
         line = shell_command("coordctl {} {} {}", _words(ctx), verb, [name] if takes_name else [])
         return f"There is no command '{name}'. Use: {line}"
 
-    def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
+    def headings(self, ctx: typer_click.Context) -> Mapping[str, Iterable[str]]:
         """Return the commands as the help lists them, by their headings."""
         return {"Commands": self.list_commands(ctx)}
 
-    def format_commands(self, ctx: typer_compat.Context, formatter: typer_compat.HelpFormatter) -> None:
+    def format_commands(self, ctx: typer_click.Context, formatter: typer_click.HelpFormatter) -> None:
         """List the commands with whole sentences. click would cut them to one line."""
         width = max(map(len, self.commands))
         for heading, names in self.headings(ctx).items():
@@ -90,24 +90,24 @@ class Noun(TyperGroup):
         return self.commands[name].help or ""
 
 
-def show_help(context: typer_compat.Context, words: Sequence[str]) -> None:
+def show_help(context: typer_click.Context, words: Sequence[str]) -> None:
     for word in words:
         if not isinstance(context.command, TyperGroup):
             break
         name, subcommand, _ = context.command.resolve_command(context, [word])
         if subcommand is not None:
-            context = typer_compat.Context(subcommand, info_name=name, parent=context)
+            context = typer_click.Context(subcommand, info_name=name, parent=context)
     typer.echo(context.get_help())
 
 
-def _listing(ctx: typer_compat.Context) -> typer_compat.Command | None:
+def _listing(ctx: typer_click.Context) -> typer_click.Command | None:
     """Return the verb that a noun runs by default, or None if there is none."""
     if not isinstance(ctx.command, TyperGroup):
         return None
     return next(filter(None, (ctx.command.get_command(ctx, name) for name in _LISTING)), None)
 
 
-def _as_listing_option(ctx: typer_compat.Context, typed: str) -> str:
+def _as_listing_option(ctx: typer_click.Context, typed: str) -> str:
     """Return a suggestion for `coordctl checks --status`, or "" if the noun's listing has no such option."""
     listing, name = _listing(ctx), f"--{typed.lstrip('-')}"
     if listing is None or not any(name in param.opts for param in listing.params):
@@ -117,7 +117,7 @@ def _as_listing_option(ctx: typer_compat.Context, typed: str) -> str:
 
 @command
 def without_verb(call: Call) -> None:
-    context = typer_compat.get_current_context()
+    context = typer_click.get_current_context()
     listing = _listing(context)
     if listing is None:
         typer.echo(context.get_help())
@@ -126,11 +126,11 @@ def without_verb(call: Call) -> None:
         listing.invoke(inner)
 
 
-def complete(command: typer_compat.Command) -> None:
+def complete(command: typer_click.Command) -> None:
     """Apply this module's rules to a command, but not to its subcommands."""
     if isinstance(command, TyperGroup):
-        # The package click suggests a similar command by itself, and typer would repeat that.
-        command.suggest_commands = typer_compat.HAS_OWN_CLICK
+        if command.invoke_without_command:
+            command.subcommand_metavar = "[COMMAND] [ARGS]..."
         for parameter in command.params:
             if isinstance(parameter, TyperOption) and parameter.name in SHARED:
                 parameter.hidden = True
@@ -139,15 +139,14 @@ def complete(command: typer_compat.Command) -> None:
     for parameter in command.params:
         _bound_number(parameter)
     _refuse_timeout_meant_as_wait(command)
-    _explain_arguments(command)
     explain_options(command)
 
 
-def _bound_number(parameter: typer_compat.Parameter) -> None:
-    """Refuse NaN, infinity and huge numbers, which click accepts even in a range."""
+def _bound_number(parameter: typer_click.Parameter) -> None:
+    """Refuse NaN, infinity and huge numbers, which would be accepted even in a range."""
     convert = parameter.process_value
 
-    def bounded(ctx: typer_compat.Context, value: object) -> object:
+    def bounded(ctx: typer_click.Context, value: object) -> object:
         number = convert(ctx, value)
         if isinstance(number, int) and parameter.name in _MAXIMA:
             number = min(number, 2**63 - 1)
@@ -156,7 +155,7 @@ def _bound_number(parameter: typer_compat.Parameter) -> None:
     parameter.process_value = bounded  # type: ignore[method-assign]
 
 
-def _leave_out_shared(command: typer_compat.Command) -> None:
+def _leave_out_shared(command: typer_click.Command) -> None:
     """Omit the shared options from a command's help; `coordctl --help` lists them. Unlike hidden
     options, they are still completed by the shell."""
     for parameter in command.params:
@@ -167,7 +166,7 @@ def _leave_out_shared(command: typer_compat.Command) -> None:
     command.epilog = "Options of all commands, such as --output json: coordctl --help"
 
 
-def _spellings(option: TyperOption, ctx: typer_compat.Context) -> list[str]:
+def _spellings(option: TyperOption, ctx: typer_click.Context) -> list[str]:
     """Return the accepted names of an option, with two dashes or one."""
     names = option.opts
     declared = {name for parameter in ctx.command.params for name in parameter.opts}  # such as -prefix of `kv import`
@@ -178,7 +177,7 @@ def _accept_all_spellings(option: TyperOption) -> None:
     """Make the parser accept all spellings of an option. Help and errors show only the current name."""
     add = option.add_to_parser
 
-    def add_both(parser: Any, ctx: typer_compat.Context) -> None:
+    def add_both(parser: Any, ctx: typer_click.Context) -> None:
         shown = option.opts
         option.opts = _spellings(option, ctx)
         try:
@@ -189,17 +188,24 @@ def _accept_all_spellings(option: TyperOption) -> None:
     option.add_to_parser = add_both  # type: ignore[method-assign]
 
 
-def explain_options(command: typer_compat.Command) -> None:
-    """Accept long options with one dash, refuse likely mistakes, and suggest another option for an unknown one."""
+def explain_options(command: typer_click.Command) -> None:
+    """Name and convert parameters, accept long options with one dash, and refuse likely mistakes with a suggestion."""
     for parameter in command.params:
+        assert isinstance(parameter, TyperArgument | TyperOption)
+        convert_without_pydantic(parameter)
         refuse_empty_value(parameter)
         if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
+            _name_value(parameter)
+        else:
+            _name_argument(parameter)
     _validate_in_parser(command)
     parse = command.parse_args
     takes_index = any(param.name == "cas" for param in command.params)
 
-    def parse_args(ctx: typer_compat.Context, args: list[str]) -> list[str]:
+    def parse_args(ctx: typer_click.Context, args: list[str]) -> list[str]:
+        if help_option := command.get_help_option(ctx):
+            help_option.default = False  # typer would import pydantic to convert its own default, None
         args = suggestions.with_index(args) if takes_index else args
         given, args = args, _with_program_apart(ctx, args)
         ctx.meta[_SEPARATOR_OMITTED] = args != given
@@ -209,28 +215,33 @@ def explain_options(command: typer_compat.Command) -> None:
             ctx.fail(hint)
         try:
             return parse(ctx, args)
-        except typer_compat.UsageError as error:
+        except typer_click.UsageError as error:
             if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
-            if not isinstance(error, typer_compat.NoSuchOption):
+            if not isinstance(error, typer_click.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
             name = error.option_name
             whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
             shown = whole.partition("=")[0]
             hint = _as_listing_option(ctx, shown) or suggestions.option_for(shown, _words(ctx))
-            arguments = [(param.name or "").upper() for param in command.params if isinstance(param, TyperArgument)]
+            arguments = [param.name.upper() for param in command.params if isinstance(param, TyperArgument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not hint and arguments and is_value and not whole.startswith("--"):
                 line = shell_command("coordctl {} {} -- {}", _words(ctx), arguments[:-1], whole)
                 hint = f"Put -- before a value that begins with -, as in: {line}"
-            text = f"No such option: {shown}. {hint}".rstrip()
-            raise typer_compat.NoSuchOption(shown, text, error.possibilities, ctx) from None
+            sentences = (f"No such option: {shown}.", hint, _did_you_mean(error.possibilities or ()))
+            raise typer_click.NoSuchOption(shown, " ".join(filter(None, sentences)), ctx=ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
 
 
-def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
+def _did_you_mean(options: Sequence[str]) -> str:
+    """Suggest similar options in the words that typer uses for similar commands."""
+    return f"Did you mean {', '.join(map(repr, sorted(options)))}?" if options else ""
+
+
+def _refuse_timeout_meant_as_wait(command: typer_click.Command) -> None:
     """Refuse a unit in --timeout if the command has --wait and it is not given. Otherwise Consul's
     `lock -timeout=2s` would wait forever."""
     parameters = {parameter.name: parameter for parameter in command.params}
@@ -238,7 +249,7 @@ def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
         return
     handle = parameters["timeout_s"].handle_parse_result
 
-    def checked(ctx: typer_compat.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
+    def checked(ctx: typer_click.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
         if opts.get("timeout_s", "")[-1:].isalpha() and "wait" not in opts and not ctx.resilient_parsing:
             ctx.fail(
                 "--timeout is for each request; if you mean that, give it as a number of seconds. "
@@ -251,15 +262,15 @@ def _refuse_timeout_meant_as_wait(command: typer_compat.Command) -> None:
 
 def arguments_before_separator() -> int:
     """Return how many positional arguments of the running command precede `--`."""
-    return int(typer_compat.get_current_context().meta[_BEFORE_SEPARATOR])
+    return int(typer_click.get_current_context().meta[_BEFORE_SEPARATOR])
 
 
 def is_separator_omitted() -> bool:
     """Return whether the running command was given a program without `--` before it."""
-    return bool(typer_compat.get_current_context().meta[_SEPARATOR_OMITTED])
+    return bool(typer_click.get_current_context().meta[_SEPARATOR_OMITTED])
 
 
-def _tokens(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[tuple[int, bool]]:
+def _tokens(ctx: typer_click.Context, args: Sequence[str]) -> Iterator[tuple[int, bool]]:
     """Yield the positions of the words before `--` that are no options, each with whether it is the value of the
     preceding option."""
     options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
@@ -277,12 +288,12 @@ def _tokens(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[tuple[in
             yield position, False
 
 
-def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:
+def _positional_indexes(ctx: typer_click.Context, args: Sequence[str]) -> Iterator[int]:
     """Yield the positions of the words before `--` that are neither options nor values of options."""
     return (position for position, is_value in _tokens(ctx, args) if not is_value)
 
 
-def _validate_in_parser(command: typer_compat.Command) -> None:
+def _validate_in_parser(command: typer_click.Command) -> None:
     """Refuse missing values and repeated options. The checks are in the parser, because a command's class may first
     add the value of an option that also works as a flag."""
     make = command.make_parser
@@ -290,7 +301,7 @@ def _validate_in_parser(command: typer_compat.Command) -> None:
         param for param in command.params if isinstance(param, TyperOption) and not (param.is_flag or param.count)
     ]
 
-    def make_parser(ctx: typer_compat.Context) -> Any:
+    def make_parser(ctx: typer_click.Context) -> Any:
         with collecting_all_values(options):
             parser: Any = make(ctx)
         parse = parser.parse_args
@@ -308,7 +319,7 @@ def _validate_in_parser(command: typer_compat.Command) -> None:
     command.make_parser = make_parser  # type: ignore[method-assign]
 
 
-def _require_values(ctx: typer_compat.Context, args: Sequence[str]) -> None:
+def _require_values(ctx: typer_click.Context, args: Sequence[str]) -> None:
     """Fail if an option would take `--` or another option as its value, as in `--purpose $UNSET --shared`."""
     options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
     names = {*ctx.help_option_names, *(name for option in options for name in _spellings(option, ctx))}
@@ -324,7 +335,7 @@ def _require_values(ctx: typer_compat.Context, args: Sequence[str]) -> None:
             )
 
 
-def _with_program_apart(ctx: typer_compat.Context, args: list[str]) -> list[str]:
+def _with_program_apart(ctx: typer_click.Context, args: list[str]) -> list[str]:
     """Insert `--` before the program that the command is to run, if it is missing."""
     arguments = [param for param in ctx.command.params if isinstance(param, TyperArgument)]
     if not arguments or not (arguments[-1].metavar or "").lstrip("[").startswith("-- "):
@@ -338,27 +349,31 @@ def _holds(word: str, name: str) -> bool:
     return word[:1] == "-" != word[1:2] and len(name) == 2 and name[1] in word
 
 
-def _explain_arguments(command: typer_compat.Command) -> None:
-    """Leave the list of arguments to typer, whose help click 8.5 would delete."""
-    command.format_arguments = lambda ctx, formatter: None  # type: ignore[method-assign]
-    declared = signature(command.callback).parameters if command.callback is not None else {}
-    for parameter in command.params:
-        if isinstance(parameter, TyperArgument) and parameter.name in declared:
-            infos = getattr(declared[parameter.name].annotation, "__metadata__", ())
-            parameter.help = next((info.help for info in infos if isinstance(info, ArgumentInfo)), None)
-            if typer_compat.HAS_OWN_CLICK:
-                _name_argument(parameter)
+def _name_value(option: TyperOption) -> None:
+    """Show the value of an option as TEXT or PATH, as the manual does. typer would show <str> or <path>."""
+
+    def display_type(ctx: typer_click.Context) -> str:
+        declared = option.type_descriptor
+        if declared.choices:
+            return f"[{'|'.join(declared.choices)}]"
+        name = _TYPE_NAMES.get(declared.item_type) or declared.item_type.__name__.upper()
+        return f"{name} RANGE" if declared.is_ranged else name
+
+    option.display_type = display_type  # type: ignore[method-assign]
 
 
 def _name_argument(argument: TyperArgument) -> None:
-    """Show an argument as NAME, as the manual does. Newer versions of typer would show {name}."""
-    name = argument.metavar or (argument.name or "").upper()
+    """Show an argument as NAME, as the manual does. typer would show {name} and its type."""
+    name = argument.metavar or argument.name.upper()
     shown = name if argument.required or name.startswith("[") else f"[{name}]"
+    if not argument.metavar and (choices := argument.type_descriptor.choices):
+        shown += (":{{{}}}" if argument.required else ":[{}]").format("|".join(choices))
     argument.metavar = shown if argument.metavar or argument.nargs == 1 else f"{shown}..."
     argument.get_usage_pieces = lambda ctx: [argument.metavar or ""]  # type: ignore[method-assign]
+    argument.display_type = lambda ctx: ""  # type: ignore[method-assign]
 
 
-def _words(context: typer_compat.Context | None) -> list[str]:
+def _words(context: typer_click.Context | None) -> list[str]:
     """Return the words after the program's name that lead to this command, such as `["kv", "get"]`."""
     return [*_words(context.parent), context.info_name or ""] if context is not None and context.parent else []
 

@@ -20,8 +20,7 @@ from coordd.messages.client import Servers, ServersRequest
 from coordd.messages.command import CheckStatus
 from coordd.messages.groups import ListGroups
 from coordd.types import server_name
-from coordd_cli.core.call import Call, with_saved_login
-from coordd_cli.core.parsing.typer_compat import COMPLETE
+from coordd_cli.core.call import COMPLETE, Call, with_saved_login
 from coordd_cli.core.settings import resolve, system_file, user_file
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any
 
 from typer.core import TyperOption
 
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 
 _FREE_TEXT = ("--description", "--note", "--purpose", "--reason")
 """Options that may be empty in every command, because their text is only shown to people."""
@@ -65,13 +65,13 @@ _ADVICE = {
 }
 
 
-def refuse_empty_value(parameter: typer_compat.Parameter) -> None:
+def refuse_empty_value(parameter: typer_click.Parameter) -> None:
     """Make a parameter fail for an empty value before it is converted: as a path, "" would become "."."""
     handle = parameter.handle_parse_result
-    label = parameter.opts[0] if isinstance(parameter, TyperOption) else str(parameter.name).upper()
+    label = parameter.opts[0] if isinstance(parameter, TyperOption) else parameter.name.upper()
 
-    def checked(ctx: typer_compat.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
-        value = opts.get(parameter.name or "")
+    def checked(ctx: typer_click.Context, opts: Mapping[str, Any], args: list[str]) -> tuple[Any, list[str]]:
+        value = opts.get(parameter.name)
         if "" in (value if isinstance(value, list | tuple) else [value]) and not ctx.resilient_parsing:
             command = _command_name(ctx)
             if not _is_accepted(command, label, opts):
@@ -89,7 +89,7 @@ def _is_accepted(command: str, label: str, opts: Mapping[str, Any]) -> bool:
     return label in _FREE_TEXT or label in ACCEPTED.get(command, ())
 
 
-def _command_name(ctx: typer_compat.Context) -> str:
+def _command_name(ctx: typer_click.Context) -> str:
     """Return the full name of a command, such as "kv conflicts"."""
     if ctx.parent is None:
         return ""

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperOption
 
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 
 
 @contextmanager
@@ -27,7 +27,7 @@ def collecting_all_values(options: Sequence[TyperOption]) -> Iterator[None]:
             option.multiple = False
 
 
-def refuse_repeated_options(ctx: typer_compat.Context, options: Sequence[TyperOption], parsed: dict[Any, Any]) -> None:
+def refuse_repeated_options(ctx: typer_click.Context, options: Sequence[TyperOption], parsed: dict[Any, Any]) -> None:
     """Reduce the list in `parsed` of each option that takes one value, and fail if that would drop a value."""
     for option in options:
         if values := parsed.get(option.name):
@@ -48,6 +48,6 @@ def _find_error(option: TyperOption, values: Sequence[str]) -> str:
 def _advice(option: TyperOption) -> str:
     if option.name == "fence":
         return "To check several locks, use `coordctl txn`, with a step `if lock` and a write for each."
-    if (option.name or "").startswith("check_"):
+    if option.name.startswith("check_"):
         return "For several checks, define the service in a file in the agent's services_dir."
     return "Give it once."

@@ -24,7 +24,7 @@ from coordd.processes.advice import shell_command
 from coordd.processes.platforms import require_linux
 from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.documents import described_session, lock_document, past_document, semaphore_holders_hint
-from coordd_cli.core.parsing import completion, typer_compat
+from coordd_cli.core.parsing import completion, typer_click
 from coordd_cli.core.parsing.command_groups import Noun, arguments_before_separator, is_separator_omitted, without_verb
 from coordd_cli.core.parsing.values import duration
 
@@ -125,10 +125,10 @@ def _validate_options(once: str | None, also: list[str] | None, limit: int, *, f
 class _Locks(Noun):
     """The noun `lock`, which can also be followed by the name of a lock in place of a verb."""
 
-    def parse_args(self, ctx: typer_compat.Context, args: list[str]) -> list[str]:
+    def parse_args(self, ctx: typer_click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, [_RUN, *args] if "--" in args or not self._is_verb(args) else args)
 
-    def shell_complete(self, ctx: typer_compat.Context, incomplete: str) -> list[Any]:
+    def shell_complete(self, ctx: typer_click.Context, incomplete: str) -> list[Any]:
         names = self.commands[_RUN].params[0].shell_complete(ctx, incomplete)
         return [*(item for item in super().shell_complete(ctx, incomplete) if item.value != _RUN), *names]
 
@@ -148,8 +148,8 @@ class _Run(TyperCommand):
     """The command for `lock NAME -- COMMAND`, whose own name is neither typed nor shown."""
 
     def make_context(
-        self, info_name: str | None, args: list[str], parent: typer_compat.Context | None = None, **extra: Any
-    ) -> typer_compat.Context:
+        self, info_name: str | None, args: list[str], parent: typer_click.Context | None = None, **extra: Any
+    ) -> typer_click.Context:
         if parent is not None:
             info_name, parent = parent.info_name, parent.parent
         return super().make_context(info_name, args, parent, **extra)

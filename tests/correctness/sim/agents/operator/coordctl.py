@@ -17,7 +17,7 @@ import typer
 from coordd.client._sync.api import Requests
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import ClientRequest
-from coordd_cli.core.parsing import typer_compat
+from coordd_cli.core.parsing import typer_click
 from coordd_cli.program import app
 from tests.correctness.sim.agents.loop import VirtualLoop
 
@@ -70,7 +70,7 @@ class BlockingClient(Requests):
 
 
 @functools.cache
-def command_tree() -> typer_compat.Command:
+def command_tree() -> typer_click.Command:
     return typer.main.get_command(app)
 
 
