@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from coordd_cli.core.call import Call, UsageError, command
-from coordd_cli.core.parsing import typer_click
+from coordd_cli.core.parsing import shell_completion, typer_click
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -15,20 +15,16 @@ def completion(
     call: Call,
     shell: Annotated[str, typer.Argument(metavar="|".join(SHELLS), help="The shell to print the script for.")],
 ) -> None:
-    from coordd_cli.core.parsing.shell_completion import COMPLETERS
-
     if shell not in SHELLS:
         raise UsageError(f"there is no completion for {shell!r}; give one of {', '.join(SHELLS)}")
-    print(COMPLETERS[shell](typer_click.get_current_context().find_root().command).source())
+    print(shell_completion.script(shell))
 
 
 def answer(program: typer_click.Command, question: str) -> int:
     """Handle a shell's completion request in click's format, which the script expects."""
-    from coordd_cli.core.parsing.shell_completion import COMPLETERS
-
     shell, _, instruction = question.partition("_")
     if shell not in SHELLS or instruction not in ("source", "complete"):
         return 1
-    completer = COMPLETERS[shell](program)
-    typer.echo((completer.source() if instruction == "source" else completer.complete()).encode())
+    text = shell_completion.script(shell) if instruction == "source" else shell_completion.response(shell, program)
+    typer.echo(text.encode())
     return 0

@@ -806,7 +806,7 @@ def test_global_options_appear_only_in_the_top_level_help(environment: Environme
     )  # `dev` has its own option of this name
 
 
-UNNEEDED = {"rich", "dnslib", "asyncio", "aiohttp", "sqlite3", "structlog", "pydantic"}
+UNNEEDED = {"rich", "dnslib", "asyncio", "aiohttp", "sqlite3", "structlog", "pydantic", "click"}
 TAB = {"_COORDCTL_COMPLETE": "bash_complete", "COMP_WORDS": "coordctl ", "COMP_CWORD": "1"}
 
 

@@ -10,12 +10,15 @@ import tarfile
 from contextlib import suppress
 from pathlib import Path
 
+import click
 import pytest
+from click.shell_completion import CompletionItem, get_completion_class
 
 from coordd.messages.client import ReadResult
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.local import ListLocalChecks
 from coordd.messages.query import CheckInfo, Checks
+from coordd_cli.core.parsing import shell_completion, typer_click
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import PATIENT, SmallCluster, coordctl
 from tests.unit.cli.support import Cli
@@ -94,6 +97,22 @@ def test_each_shell_gets_a_function(shell: str, environment: Environment) -> Non
     assert f"_COORDCTL_COMPLETE={shell}_complete" in done.stdout
     if shell == "bash":
         assert subprocess.run(["bash", "-n"], input=done.stdout, text=True, check=False).returncode == 0
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+@pytest.mark.parametrize(
+    ("line", "token"), [("coordctl kv ", ""), ("coordctl kv g", "g"), ("coordctl kv 'a b", "'a b")]
+)
+def test_response_matches_clicks_script(shell: str, line: str, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    items = [CompletionItem("a:b,c"), CompletionItem("a:b", help="One, two: three.")]
+    requests = []
+    monkeypatch.setenv("COMP_WORDS", line)
+    monkeypatch.setenv("COMP_CWORD", token if shell == "fish" else "2")
+    monkeypatch.setattr(typer_click, "completions", lambda program, words: requests.append(words) or items)
+    reference = get_completion_class(shell)(click.Command("coordctl"), {}, "coordctl", "")
+    args, incomplete = reference.get_completion_args()
+    assert shell_completion.response(shell, None) == "\n".join(map(reference.format_completion, items))
+    assert requests == [[*args, incomplete]]
 
 
 def test_fish_splits_a_completion_only_after_its_type(environment: Environment) -> None:

@@ -2,13 +2,9 @@
 
 Bash treats these characters as words of their own, and replaces only the last piece by what it is
 offered. For `coordctl resolve service:d` it passes `service`, `:` and `d`, and wants `db`, not
-`service:db`. This module joins the pieces before click completes the word, and then removes the
+`service:db`. coordctl joins the pieces before it completes the word, and then removes the
 part that is in the line already.
 """
-
-from typing import Any
-
-from click.shell_completion import BashComplete, CompletionItem
 
 _BREAKS = frozenset(":=@")
 
@@ -34,17 +30,3 @@ def joined(pieces: list[str]) -> tuple[list[str], str]:
             words.append(piece)
         inside = is_break
     return words, stays
-
-
-class BashWords(BashComplete):
-    _stays = ""
-
-    def get_completion_args(self) -> tuple[list[str], str]:
-        args, incomplete = super().get_completion_args()
-        words, self._stays = joined([*args, incomplete])
-        return words[:-1], words[-1]
-
-    def format_completion(self, item: CompletionItem[Any]) -> str:
-        stays = self._stays.partition("=")[2] if self._stays.startswith("-") else self._stays
-        item.value = str(item.value).removeprefix(stays)
-        return super().format_completion(item)

@@ -6,7 +6,7 @@ typer exports none of these names, and does not recognize the classes and except
 from typer._click import Command, Context, HelpFormatter, Parameter
 from typer._click.exceptions import NoSuchOption, UsageError
 from typer._click.globals import get_current_context
-from typer._click.shell_completion import CompletionItem
+from typer._click.shell_completion import CompletionItem, split_arg_string
 
 __all__ = [
     "Command",
@@ -18,11 +18,12 @@ __all__ = [
     "UsageError",
     "completions",
     "get_current_context",
+    "split_arg_string",
 ]
 
 
-def completions(program: Command, name: str, args: list[str], incomplete: str) -> list[CompletionItem]:
-    """Return the completion items for the word `incomplete`, which follows `args`."""
+def completions(program: Command, words: list[str]) -> list[CompletionItem]:
+    """Return the completion items for the last of the words that follow the program's name."""
     from typer._completion_classes import BashComplete
 
-    return BashComplete(program, {}, name, "").get_completions(args, incomplete)  # the same for every shell
+    return BashComplete(program, {}, "coordctl", "").get_completions(words[:-1], words[-1])  # the same for every shell
