@@ -11,7 +11,7 @@ TEST_MODULE_IMPORT = re.compile(
     re.MULTILINE,
 )
 POLLING_HELPER = re.compile(
-    r"^(?:async )?def _?(?:wait_for|wait_until|until|eventually|soon)\(|^_?PATIENCE\b", re.MULTILINE
+    r"^(?:async )?def _?(?:wait_for|wait_until|until|eventually|soon)[(\[]|^_?PATIENCE\b", re.MULTILINE
 )
 
 
