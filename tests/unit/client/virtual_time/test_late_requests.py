@@ -14,6 +14,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     AgentUnreachableError,
     ConflictError,
+    InvalidError,
     LockLostError,
     LockTakenError,
     NotFoundError,
@@ -22,6 +23,7 @@ from coordd.errors import (
 from coordd.messages.client import Write
 from coordd.messages.command import DestroySession, command_decoder
 from coordd.messages.lock import AcquireLocks, ForceLockRelease, ReleaseLocks
+from coordd.messages.query import ListSessions
 from tests.unit.agent.support.cluster import UnitCluster
 
 pytestmark = pytest.mark.slow
@@ -336,3 +338,13 @@ async def test_refused_change_of_a_semaphore_is_not_retried(client: Delaying, fe
         await asyncio.sleep(TTL)
         assert not any(map(is_shared, sent))
         assert lock.error is None
+
+
+async def test_refused_request_for_too_many_locks_leaves_no_warning_and_no_session(
+    cluster: UnitCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = cluster.client()
+    with pytest.raises(InvalidError):
+        await client.locks([f"lock{number}" for number in range(33)]).acquire()
+    assert "leaving the queue" not in caplog.text
+    assert (await client.read(ListSessions())).value.sessions == ()
