@@ -19,7 +19,7 @@ from coordd.messages.validation import MAX_PORT, MAX_WEIGHT, is_unspecified
 from coordd.services.service import PORTS, Described
 from coordd_agent.services.consul_checks import ConsulCheck, ServiceCheck, to_service_checks
 from coordd_agent.services.consul_fields import AgentServiceInput, read
-from coordd_agent.services.registrations import ServiceWithChecks
+from coordd_agent.services.registrations import ServiceWithChecks, require_check_count
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +95,7 @@ def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     single = consul_service.check
     checks = [single] if single and msgspec.structs.replace(single, service_id="") != ServiceCheck() else []
     checks += consul_service.checks
+    require_check_count(service.id, len({check.check_id or number for number, check in enumerate(checks)}))
     specs = {spec.id: spec for spec in to_service_checks(service.id, checks)}  # for duplicate ids, the last check wins
     definition = msgspec.structs.replace(service, tagged_addresses=_with_own_address(service))
     return ServiceWithChecks(definition, tuple(specs.values()), consul_service.token, described.later)

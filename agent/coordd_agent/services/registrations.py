@@ -204,6 +204,11 @@ def holder_check(service_id: str) -> str:
 # --- by requests ------------------------------------------------------------------------------------------------------
 
 
+def require_check_count(service_id: str, count: int) -> None:
+    if count > _MAX_CHECKS_PER_SERVICE:
+        raise InvalidError(f"service {service_id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
+
+
 def register(
     known: Registrations,
     definition: ServiceDefinition,
@@ -248,8 +253,7 @@ def register(
             raise ConflictError(f"check id {key} is in use by {describe_owner(others[key])}")
         del others[key]
     kept = [key for key, check in others.items() if check.service_id == definition.id and key not in standalone]
-    if len(kept) + len(checks) > _MAX_CHECKS_PER_SERVICE:
-        raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
+    require_check_count(definition.id, len(kept) + len(checks))
     known = _with_kept_maintenance(_claim_orphans(known, definition.id), definition)
     if replaces_all:
         known = _without_maintenance(known, definition.id)
@@ -563,8 +567,7 @@ def validated_checks(
     error = error or value_error(SERVICE, {**msgspec.structs.asdict(definition), **later})
     if error is not None:
         raise InvalidError(f"service {definition.id or definition.name} can't be registered: {error}")
-    if len(specs) > _MAX_CHECKS_PER_SERVICE:
-        raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
+    require_check_count(definition.id, len(specs))
     named: dict[str, CheckSpec] = {}
     for number, spec in enumerate(specs, start=1):
         standard = f"service:{definition.id}" + (f":{number}" if number > 1 else "")

@@ -41,7 +41,12 @@ CHECK_ID = Limit("a check's id", 640, CHARACTERS)  # by default it contains the 
 CHECK_NAME = Limit("a check's name", 512, CHARACTERS)
 CHECK_NOTES = Limit("a check's notes", 8192, CHARACTERS)
 STORED_CHECK_OUTPUT = Limit("a check's output in the catalog", 8192, CHARACTERS)
-METADATA = Limit("the metadata of a node or service", 128, "entries", note="Also for tagged addresses.")
+METADATA = Limit(
+    "the metadata of a node or service",
+    128,
+    "entries",
+    note="Also for tagged addresses. Consul's format of a service allows 64.",
+)
 METADATA_KEY = Limit("a metadata key", 128, CHARACTERS)
 METADATA_VALUE = Limit("a metadata value", 512, CHARACTERS)
 REGISTRATION_JSON = Limit("the JSON of a check's definition or a service's mesh settings", 8192, CHARACTERS, depth=64)

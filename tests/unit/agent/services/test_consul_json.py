@@ -6,12 +6,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from coordd.errors import InvalidError
 from coordd.messages.check import CheckSpec
 from coordd.messages.durations import format_duration
 from coordd.services.check_kinds import find_error
 from coordd_agent.services import consul_json
-from coordd_agent.services.consul_checks import ConsulCheck, to_check
-from coordd_agent.services.consul_definitions import REQUEST_ALIASES
+from coordd_agent.services.consul_checks import ConsulCheck, ServiceCheck, to_check
+from coordd_agent.services.consul_definitions import REQUEST_ALIASES, ConsulService, to_service
 from coordd_agent.services.consul_json import Duration, JsonError, StrictDuration, Unsigned, decode, parse_duration
 
 
@@ -270,3 +271,11 @@ def test_api_accepts_snake_case_aliases() -> None:
     assert not to_check(decode(body, ConsulCheck, aliases=REQUEST_ALIASES)).follow_redirects
     body = json.dumps({"Name": "c", "Interval": "10s", "H2PING": "h:1", "h2ping_use_tls": False}).encode()
     assert not to_check(decode(body, ConsulCheck, aliases=REQUEST_ALIASES)).tls
+
+
+def test_too_many_checks_are_refused_before_any_is_converted() -> None:
+    invalid = ServiceCheck(status="unknown")
+    with pytest.raises(InvalidError, match="service web has more than 64 checks"):
+        to_service(ConsulService(name="web", checks=[invalid] * 65))
+    repeated = ServiceCheck(check_id="a", ttl=10**9)
+    assert len(to_service(ConsulService(name="web", checks=[repeated] * 65)).checks) == 1
