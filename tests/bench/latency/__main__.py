@@ -5,7 +5,7 @@
 
 commands  `kv get`, `lock x -- true`, `--help` and Tab after the program's name, beside etcdctl and consul
 handover  from the release of a lock until its waiter has it
-watch     200 puts a second reach 64 watchers of etcd's API
+watch     200 puts a second, and then 50, reach 64 watchers of etcd's API
 list      the first page of 30,000 values of 4 kB at one server, in a first list and in a later one
 demo      `coordctl demo`; it runs only if it is named
 

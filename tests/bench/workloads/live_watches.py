@@ -27,7 +27,6 @@ from tests.support.waiting import TIMEOUT_S
 RATE, WATCHERS = 200, 64
 _WATCH = "/etcdserverpb.Watch/Watch"
 _PREFIX = b"watched/"
-_WARM_UP_PUTS = RATE
 _NUMBER_BYTES = 4
 """A value begins with the number of its put."""
 
@@ -35,8 +34,8 @@ _NUMBER_BYTES = 4
 class _Load:
     """Every watcher and every put in flight has its own connection."""
 
-    def __init__(self, address: str, puts: int) -> None:
-        self._address, self._puts = address, puts
+    def __init__(self, address: str, puts: int, rate: int) -> None:
+        self._address, self._puts, self._rate = address, puts, rate
         self._selector = selectors.EpollSelector()
         self._idle: list[Caller] = []
         self._in_flight: dict[Caller, int] = {}
@@ -80,7 +79,7 @@ class _Load:
         return sum(1 for _ in self.delays()) == self._puts * WATCHERS
 
     def _due(self, number: int) -> float:
-        return self._began + number / RATE
+        return self._began + number / self._rate
 
     def _connect(self, method: str) -> Caller:
         caller = Caller(self._address, method, timeouts=method == PUT)
@@ -117,20 +116,20 @@ class FanOut(NamedTuple):
     delay: tuple[float, float]
 
 
-def _percentiles(seconds: Iterable[tuple[int, float]]) -> tuple[float, float]:
-    cuts = statistics.quantiles((each * 1000 for number, each in seconds if number >= _WARM_UP_PUTS), n=100)
+def _percentiles(seconds: Iterable[tuple[int, float]], warm_up_puts: int) -> tuple[float, float]:
+    cuts = statistics.quantiles((each * 1000 for number, each in seconds if number >= warm_up_puts), n=100)
     return cuts[49], cuts[98]
 
 
-def fan_out(deployment: Deployment, seconds: float) -> FanOut:
+def fan_out(deployment: Deployment, seconds: float, rate: int = RATE) -> FanOut:
     """Connect new watchers, warm up for a second, and measure for `seconds`."""
-    puts = _WARM_UP_PUTS + max(2, round(seconds * RATE))
+    puts = rate + max(2, round(seconds * rate))
     pids = {role: pids[0] for role, pids in deployment.roles().items()}
-    with closing(_Load(deployment.address, puts)) as load:
+    with closing(_Load(deployment.address, puts, rate)) as load:
         before = {role: cpu_seconds(pid) for role, pid in pids.items()}
         load.run()
         cpu = {role: (cpu_seconds(pid) - before[role]) * 1000 / puts for role, pid in pids.items()}
-        return FanOut(cpu, _percentiles(load.latencies.items()), _percentiles(load.delays()))
+        return FanOut(cpu, _percentiles(load.latencies.items(), rate), _percentiles(load.delays(), rate))
 
 
 def watch(run: Run) -> Results:
