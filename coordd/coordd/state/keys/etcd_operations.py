@@ -39,7 +39,8 @@ from coordd.messages.keyspace import (
 from coordd.messages.refusals import Conflict, Invalid, NotFound, Refused
 from coordd.state import views
 from coordd.state.datacenters.read_only import require_own, require_own_range
-from coordd.state.keys import kv
+from coordd.state.file.stored_table import SqlValue
+from coordd.state.keys import chains, kv
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import (
     PAIR_BYTES,
@@ -49,7 +50,7 @@ from coordd.state.keys.mvcc_reads import (
     read_range,
     scans_earlier_events,
 )
-from coordd.state.keys.ranges import keys_within, narrow_events, sort_key, sort_range
+from coordd.state.keys.ranges import Keys, keys_within, sort_key, sort_range
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import locks
 from coordd.state.locks import wait_queue as lock_waits
@@ -183,13 +184,11 @@ def _check_work(
             continue
         within = keys_within(rows, part.key, part.end, rows.kv)
         for table in tables:
-            if table == "kv":
-                where, bounds, _ = within
-            elif for_query and type(part) is ReadRange and not scans_earlier_events(rows, part):
-                where, bounds, _ = later_events(rows, part)
+            if table == "key_events" and type(part) is ReadRange:
+                sizes, bounds = _event_sizes(rows, part, within, for_query=for_query)
             else:
-                where, bounds, _ = narrow_events(within, part.key, part.end)
-            sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
+                sizes, bounds = f"SELECT length(value) AS size FROM kv WHERE {within.where}", within.values  # noqa: S608
+            sql = f"SELECT count(*), total(size) FROM ({sizes} LIMIT ?)"  # noqa: S608
             ((count, value_bytes),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
             keys -= count if part.end is not None or table != "kv" else 0
             size -= (
@@ -204,6 +203,16 @@ def _check_work(
             passed -= value_bytes if rows.feature_level >= levels.ETCD_WORK_LIMITS else 0
             if passed < 0 and type(operation) is Choice:
                 raise Refused(Invalid.TXN_SCANS_TOO_MUCH, _MAX_PASSED_BYTES >> 20)
+
+
+def _event_sizes(rows: Rows, read: ReadRange, within: Keys, *, for_query: bool) -> tuple[str, tuple[SqlValue, ...]]:
+    """Return a query for the `size` of each event that counts as work of a read, and its parameters."""
+    if not for_query or scans_earlier_events(rows, read):
+        return chains.events_after(within, read.key, read.end, 0)
+    if read.end is None:
+        return chains.events_after(within, read.key, None, read.revision)
+    where, bounds, _ = later_events(rows, read)
+    return f"SELECT length(value) AS size FROM key_events WHERE {where}", bounds  # noqa: S608
 
 
 def _compares_values(part: Operation | Compare) -> bool:

@@ -33,7 +33,8 @@ _MAX_MS = _MAX_BYTES = 1 << 40
 
 
 def note(rows: Rows, key: str, old: KvRow | None, *, deleted: int = 0) -> None:
-    """Add an event for a key that is about to change. There must be a row in `rows.key_history`."""
+    """Add an event for a key that is about to change. There must be a row in `rows.key_history`.
+    Every change of a row's `modify_index` needs an event (`chains.py`)."""
     at = rows.key_history.peek(KEYS) or rows.key_history.need(KEYS)
     if not at.enabled:
         return

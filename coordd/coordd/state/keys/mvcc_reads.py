@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, NamedTuple
 
 from coordd.access.authorizer import Authorizer
@@ -15,7 +15,8 @@ from coordd.messages.refusals import Compacted, Future, Refused
 from coordd.state import views
 from coordd.state.file.indexes import HAS_BYTES
 from coordd.state.file.stored_table import READ_AT_ONCE, SqlValue, new_row
-from coordd.state.keys import deleted_ranges, retention
+from coordd.state.keys import chains, deleted_ranges, retention
+from coordd.state.keys.chains import IS_ANCHOR, Match, Position
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.ranges import Keys, events_by_index, events_of_key, keys_by_index, keys_within
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
@@ -35,6 +36,8 @@ _SEARCHED_AT_ONCE = 10_000
 _MAX_CACHED_BOUNDS, _UNCACHED_KEYS = 4_098, 32
 """A count is cached unless the bounds of the range are longer, or it has no more keys than this."""
 _MAX_EVENTS = 1_000
+_SUCCESSORS_AT_ONCE = 64
+"""Large values fill a page early, so the next events of its keys are looked up in batches."""
 _FEW_EVENTS = 1_000
 """If there are fewer later events, all are searched for those of a range, without the index by key."""
 _FIRST_OF_KEY = KeyEventRow._fields.index("key")
@@ -55,6 +58,8 @@ class _Source(NamedTuple):
     values: tuple[SqlValue, ...]
     in_order: str
     """SQL expression for the order of the keys."""
+    is_rewound: bool = False
+    """Whether `table` is a subquery from `chains.rewound`."""
 
 
 class ResponseBudget:
@@ -189,11 +194,12 @@ def _listed(
     more = "".join(f" AND {sql}" for sql, _ in bounds)
     parts, parameters = list[str](), list[SqlValue]()
     first, down = _COLUMNS.get(read.by), "DESC" if read.descending else ""
-    for table, where, values, in_order in sources:
+    for table, where, values, in_order, is_rewound in sources:
         shown = _WITHOUT_VALUE if skips_values else "key"
         if len(sources) > 1:
             event = "0 AS revision, 0 AS place" if table == "kv" else "revision, place"
             shown += f", {event}, {in_order} AS in_order" + (f", {first} AS first" if first else "")
+            shown += ", revision > 0 AS is_changed" if is_rewound else ""
         elif in_order == "key" and (first or (bounds and not (read.revision or read.skip))):
             # A sort or a first page passes the whole range anyway. Byte order needs its index to break
             # ties between keys from before level 7 that spell the same bytes.
@@ -205,6 +211,9 @@ def _listed(
         shown = _WITHOUT_VALUE if skips_values else "key, revision, place"
         sql, first = f"SELECT {shown} FROM ({sql})", "first"  # noqa: S608
     order = f"{first} {down}, {in_order}" if first else f"{in_order} {down}"
+    if sources[0].is_rewound:
+        # Keys from before level 7 can spell the same bytes, and all versions must agree on their order.
+        order += f", is_changed, key {'' if first else down}"
     rows.flush()
     return rows.kv.iterate(f"{sql} ORDER BY {order} LIMIT ? OFFSET ?", (*parameters, maximum, read.skip))
 
@@ -214,6 +223,8 @@ def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
     those that were changed or deleted later in `key_events`."""
     if read.lease:
         present, later = _keys_of_lease(rows, read, is_past)
+    elif is_past and (read.end is None or scans_earlier_events(rows, read)):
+        return _rewound_sources(rows, read.key, read.end, read.revision)
     elif is_past:
         present, later = keys_by_index(rows, read.key, read.end), later_events(rows, read)
     else:
@@ -227,10 +238,20 @@ def _sources(rows: Rows, read: ReadRange, is_past: bool) -> tuple[_Source, ...]:
     )
 
 
+def _rewound_sources(rows: Rows, key: str, end: str | None, revision: Index) -> tuple[_Source, ...]:
+    """Return sources for a range at a revision that read no events of other keys."""
+    sources = list[_Source]()
+    for table, by_index in (("kv", keys_by_index), ("key_events", events_by_index)):
+        subquery, parameters = chains.rewound(table, revision)
+        where, values, order = by_index(rows, key, end)
+        sources.append(_Source(subquery, where, (*parameters, *values), order, is_rewound=True))
+    return tuple(sources)
+
+
 def attached_keys(rows: Rows, lease: str, revision: Index) -> Iterator[str]:
     """Yield all keys that a lease had at a revision, or has now for 0, in any order."""
     is_past = 0 < revision < position(rows).revision
-    for table, where, values, _ in _sources(rows, ReadRange("", "", revision, lease=lease), is_past):
+    for table, where, values, *_ in _sources(rows, ReadRange("", "", revision, lease=lease), is_past):
         for (key,) in rows.look(f"SELECT key FROM {table} WHERE {where}", values):  # noqa: S608
             rows.meter.spend(1)
             yield key
@@ -254,20 +275,21 @@ def _keys_of_lease(rows: Rows, read: ReadRange, is_past: bool) -> tuple[Keys, Ke
 
 
 def scans_earlier_events(rows: Rows, read: ReadRange) -> bool:
-    """Return whether `later_events` has to scan the range's earlier events too."""
+    """Return whether `later_events` has to scan the range's earlier anchors too."""
     return read.end is not None and bool(
         rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS))
     )
 
 
 def later_events(rows: Rows, read: ReadRange) -> Keys:
-    """Return SQL for the events of the range after the revision of `read`."""
+    """Return SQL for the events of the range after the revision of `read`. For a single key, or if
+    `scans_earlier_events`, it selects only the anchors, which include all creations and deletions."""
     if read.end is None:
         where, values, order = events_of_key(read.key)
-        return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
+        return Keys(f"{where} AND {IS_ANCHOR} AND revision > ?", (*values, read.revision), order)
     if scans_earlier_events(rows, read):
         where, values, order = events_by_index(rows, read.key, read.end)
-        return Keys(f"{where} AND +revision > ?", (*values, read.revision), order)
+        return Keys(f"{where} AND {IS_ANCHOR} AND +revision > ?", (*values, read.revision), order)
     # With an index by key, SQLite would read the whole history of these keys.
     where, values, order = keys_within(rows, read.key, read.end, column="+key")
     return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
@@ -297,10 +319,10 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
         )
     matches, end = _scan_events(rows, query)
     room, shown = ResponseBudget(), list[KvEvent]()
-    for revision, place, key, deleted in matches:
-        event = _event(rows, revision, place, key, deleted, query.previous)
+    for match, successor in _with_successors(rows, matches, is_last_page=end is None):
+        event = _event(rows, match, successor, query.previous)
         # A watch sends this page together with a revision that ends in it, so long keys must count too.
-        before, key_bytes = event.previous, len(key.encode())
+        before, key_bytes = event.previous, len(event.pair.key.encode())
         if not room.has(key_bytes + len(event.pair.value) + (0 if before is None else key_bytes + len(before.value))):
             break
         shown.append(event)
@@ -311,42 +333,51 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
     return KvEvents(tuple(shown), *reached, more, at.compacted, rows.index, rows.restored_at, rows.cluster_id())
 
 
-def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, str, int]], tuple[int, int] | None]:
+def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[Match], Position | None]:
     """Return one page of events, and the position scanned up to, or None at the end."""
-    behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
-    since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)
-    if query.end is not None:
+    if query.end is None:
+        last = []
+        matches = list(islice(chains.replay_key(rows, query.key, query.revision, query.place), _MAX_EVENTS + 1))
+    else:
+        behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
+        since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)
         last = rows.look(
             f"SELECT revision, place FROM key_events WHERE {behind} ORDER BY revision, place LIMIT 1 OFFSET ?",  # noqa: S608
             (*since, _SEARCHED_AT_ONCE - 1),
         )
         if last:
             behind, since = f"{behind} AND (revision, place) <= (?, ?)", (*since, *last[0])
-        # With an index by key, SQLite would read the whole history of these keys.
         where, bounds, _ = keys_within(rows, query.key, query.end, column="+key")
-    else:
-        last = []
-        where, bounds, _ = events_of_key(query.key)
-    matches = rows.look(
-        f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
-        f" ORDER BY revision, place LIMIT {_MAX_EVENTS + 1}",
-        (*since, *bounds),
-    )
+        matches = rows.look(
+            f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
+            f" ORDER BY revision, place LIMIT {_MAX_EVENTS + 1}",
+            (*since, *bounds),
+        )
     if len(matches) > _MAX_EVENTS:
         return matches[:-1], matches[-2][:2]
     return matches, last[0] if last else None
 
 
-def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, previous: bool) -> KvEvent:
+def _with_successors(rows: Rows, page: list[Match], *, is_last_page: bool) -> Iterator[tuple[Match, Position | None]]:
+    """Yield each event of a page. For a put, also yield the position of the key's next event, if it has one."""
+    successors, latest = dict[Position, Position](), dict[str, Position]()
+    for revision, place, key, _ in page:
+        if key in latest:
+            successors[latest[key]] = revision, place
+        latest[key] = revision, place
+    for batch in batched(page, _SUCCESSORS_AT_ONCE, strict=False):
+        unknown = [match[:2] for match in batch if not match[3] and match[:2] not in successors]
+        if unknown and not is_last_page:
+            successors |= chains.successors(rows, unknown)
+        for match in batch:
+            yield match, successors.get(match[:2])
+
+
+def _event(rows: Rows, match: Match, successor: Position | None, previous: bool) -> KvEvent:
+    revision, place, key, deleted = match
     pair, before = KvPair(key, value=b"", flags=0, create_index=0, modify_index=revision, lock_index=0, version=0), None
     if not deleted:
-        where, values, _ = events_of_key(key)
-        following = rows.look(
-            f"SELECT revision, place FROM key_events WHERE {where} AND (revision, place) > (?, ?)"  # noqa: S608
-            " ORDER BY revision, place LIMIT 1",
-            (*values, revision, place),
-        )
-        pair = _before(rows, *following[0]) if following else views.pairs([rows.kv.need(key)]).pairs[0]
+        pair = _before(rows, *successor) if successor else views.pairs([rows.kv.need(key)]).pairs[0]
     if previous:
         before = _before(rows, revision, place)
     return KvEvent(revision, pair, bool(deleted), before if before is not None and before.create_index else None)
@@ -390,11 +421,13 @@ def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index
     """Return the last revision before `at.begins` that may have changed the range."""
     if is_skipped(query.revision + 1, rows.gaps):
         return at.begins - 1
-    written = 0
-    for table, by_index in ((rows.kv, keys_by_index), (rows.key_events, events_by_index)):
-        where, bounds, _ = by_index(rows, query.key, query.end)
-        tail = f"WHERE {where} AND modify_index < ? AND version > 0"
-        written = max(written, table.scalar("max(modify_index)", tail, (*bounds, at.begins)))
+    # A partly dropped revision may have deleted a key. Only its event then has the key's last write.
+    where, bounds, _ = events_by_index(rows, query.key, query.end)
+    tail = f"WHERE {where} AND {IS_ANCHOR} AND +revision < ? AND version > 0"
+    written = rows.key_events.scalar("max(modify_index)", tail, (*bounds, at.begins))
+    for table, where, bounds, *_ in _rewound_sources(rows, query.key, query.end, at.begins - 1):
+        ((last,),) = rows.look(f"SELECT max(modify_index) FROM {table} WHERE {where}", bounds)  # noqa: S608
+        written = max(written, last or 0)
     if written and query.end is None:  # the key existed, so it was not deleted after that write
         # A lost leader may have used the indexes before a gap for other writes. A watch right after the key's
         # own revision is spared, because a program that reads the key again would retry it forever.
@@ -412,7 +445,8 @@ def _deleted_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index
         return tracked
     # An older deletion has left a tombstone, unless that was removed, or the key was created again.
     where, bounds, _ = events_by_index(rows, query.key, query.end)
-    recreated = rows.key_events.scalar("max(modify_index)", f"WHERE {where} AND modify_index < ?", (*bounds, at.begins))
+    tail = f"WHERE {where} AND {IS_ANCHOR} AND modify_index < ?"
+    recreated = rows.key_events.scalar("max(modify_index)", tail, (*bounds, at.begins))
     where, bounds, _ = keys_within(rows, query.key, query.end, column="name")
     tail = f"WHERE kind = '{KV}' AND {where} AND modify_index < ?"
     deleted = rows.topics.scalar("max(modify_index)", tail, (*bounds, at.begins))

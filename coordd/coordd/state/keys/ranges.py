@@ -3,8 +3,8 @@
 Binary keys are stored as strings that sort differently, so `kv` and `key_events` have a byte-order
 index (`indexes.byte_order`). Below feature level 7, ranges use string order.
 
-`key_events` has no other index by key. A statement that searches it by key must get its condition
-from `events_by_index` or `narrow_events`.
+`key_events` has no other index by key, and that index has only the anchors (`chains.py`). A statement
+that searches them by key must get its condition from `events_by_index` or `narrow_events`.
 """
 
 from typing import Any, NamedTuple

@@ -146,7 +146,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     Case(lambda machine: k.KvRead(k.ReadRange("keys/7/", "keys/70", _revision(machine) - 1))),
     k.ListKvEvents("keys/7/plain", revision=300),
     Case(lambda machine: k.ListKvEvents("keys/7/", "keys/70", _revision(machine) - 1)),
-    Case(k.ListKvEvents("keys/7/", "keys/70", 300), _TIMELINE),
+    Case(k.ListKvEvents("keys/7/", "keys/70", 200), _TIMELINE),
     k.ListKvEvents("keys/7/", "keys/70", after_index=300),
     Case(k.GetHistory(), _PREFIX_INDEX),
     q.ListNodes(),

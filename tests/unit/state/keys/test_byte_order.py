@@ -77,6 +77,8 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
     # A watch computes the index of its prefix, which has up to 256 keys here.
     limits = {name: 8_000 if "old" in name else 3_000 if name == "watch" else 1_500 for name in steps}
+    # `kv` is read up to its second key without an anchor, and each transaction made 127 anchors.
+    limits["next page at old revision"] = 11_000
     assert {name: count for name, count in steps.items() if count > limits[name]} == {}
 
 
@@ -152,7 +154,7 @@ def test_state_file_without_byte_order_indexes_is_migrated(tmp_path: Path) -> No
     digest = state.machine.digest
     state.close()
     with closing(sqlite3.connect(path, isolation_level=None)) as plain:
-        for index in ("kv_by_bytes", "restored_kv_by_bytes", "key_events_by_bytes"):
+        for index in ("kv_by_bytes", "restored_kv_by_bytes", "anchors_by_bytes"):
             plain.execute(f"DROP INDEX {index}")
     state = StateHarness(path)
     assert state.machine.digest == digest

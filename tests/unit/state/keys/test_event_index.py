@@ -80,4 +80,4 @@ def test_index_of_an_earlier_version_is_dropped(tmp_path: Path) -> None:
     with closing(Machine.open(path)) as machine:
         assert machine.digest == digest
         indexes = machine._rows.look("SELECT name FROM pragma_index_list('key_events') WHERE origin = 'c'", ())
-        assert indexes == [("key_events_by_bytes",)]
+        assert indexes == [("anchors_by_bytes",)]

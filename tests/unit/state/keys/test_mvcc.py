@@ -201,7 +201,19 @@ def test_random_operations_match_the_model(mvcc: StateHarness, level: int) -> No
             if isinstance(result, k.KvOutcome):
                 assert (result.result, result.revision) == (expected, model.revision), command
         compare_reads(mvcc, rng, model)
+        assert_chains_are_complete(mvcc)
     assert mvcc.machine.verify()
+
+
+def assert_chains_are_complete(state: StateHarness) -> None:
+    """Assert the invariant of `chains.py`: each `modify_index` is the revision of the key's previous event."""
+    rows, written = state.machine._rows, dict[str, int]()
+    sql = "SELECT revision, key, deleted, create_index, modify_index FROM key_events ORDER BY revision, place"
+    for revision, key, deleted, create_index, modify_index in rows.look(sql, ()):
+        assert written.pop(key, 0) == (modify_index if create_index else 0), (key, revision)
+        if not deleted:
+            written[key] = revision
+    assert dict(rows.look("SELECT key, modify_index FROM kv", ())) == written
 
 
 def compare_reads(state: StateHarness, rng: random.Random, model: HistoryModel) -> None:
@@ -282,6 +294,7 @@ def test_every_change_through_any_api_is_an_event(mvcc: StateHarness) -> None:
         (10, "l/.lock", True, False),
         (11, "k", True, False),
     ]
+    assert_chains_are_complete(mvcc)
     first, *_, last = events(mvcc, "k", None)
     assert first.previous is None
     assert last.previous == k.KvPair("k", b"1", 0, begin + 1, begin + 4, 1, 4)
