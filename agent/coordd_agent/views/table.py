@@ -66,6 +66,8 @@ from coordd.messages.query import (
     ListChecks,
     ListCoordinates,
     ListNodes,
+    ListSessions,
+    ListTokens,
     Nodes,
     Query,
     QueryResult,
@@ -445,7 +447,7 @@ class Subscriptions:
             if has_capacity or whole in self._shared:
                 with contextlib.suppress(InvalidError):  # a single entry may exceed the size of a response
                     return await self._wait_past(whole, index, known)
-        if isinstance(query, KvList | ListChecks | ListNodes | ServiceHealth):
+        if isinstance(query, KvList | ListChecks | ListNodes | ListSessions | ListTokens | ServiceHealth):
             # The result may be very large, and only its index counts here.
             query = msgspec.structs.replace(query, only_index=True)
         key = _Key(query, token, index_only=True)

@@ -37,7 +37,7 @@ def list_nodes(
     if name and not matching:
         call.link.require_readable(name, "node")
         raise NotFoundError(f"there is no node {name}")
-    checks = call.link.read(ListChecks(node=name), Checks)
+    checks = call.link.read(ListChecks(node=name, without_services=True), Checks)
     statuses = _node_statuses(checks)
     rows = [{**as_object(node), "status": statuses.get(node.node, "")} for node in matching]
     call.render.rows(rows, ["node", "address", "status", "meta"])

@@ -7,6 +7,7 @@ from coordd.access.cache import AuthorizerCache
 from coordd.errors import InvalidError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody
 from coordd.messages.gateway import Forward
+from coordd.messages.pages import without_hints
 from coordd.messages.query import Health, ServiceHealth
 
 _health = msgspec.msgpack.Decoder(Health)
@@ -29,8 +30,8 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
     if hides or is_cached:
-        # A page's cursor would name hidden nodes, and invented cursors would fill the cache.
-        body = msgspec.structs.replace(body, query=msgspec.structs.replace(query, after=None))
+        # A page's cursor would name hidden nodes, and invented cursors or hints would fill the cache.
+        body = msgspec.structs.replace(body, query=msgspec.structs.replace(without_hints(query), after=None))
     return body, authorizer if hides else None
 
 

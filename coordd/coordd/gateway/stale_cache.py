@@ -32,7 +32,18 @@ from coordd.messages.acl_query import OwnToken
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import Health, KvGet, KvList, ListChecks, NodeCatalog, Query
+from coordd.messages.query import (
+    Health,
+    KvGet,
+    KvList,
+    ListChecks,
+    ListNodes,
+    ListSessions,
+    ListTokens,
+    NodeCatalog,
+    Query,
+    ServiceHealth,
+)
 from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.processes.files import write_atomically
 from coordd.quotas import Caller, OverShareError, Quota, Share
@@ -50,9 +61,13 @@ _FILE_TTL_S = 7 * 24 * 3600.0
 _NEW_FIELDS: dict[type, dict[str, object]] = {
     KvGet: {"with_expiry": False},
     KvList: {"since": 0, "with_scope": False, "with_expiring": False},
-    ListChecks: {"servers": False},
+    ListChecks: {"servers": False, "node_meta": (), "without_services": False},
+    ListNodes: {"after": None, "node_meta": ()},
+    ListSessions: {"after": None, "only_index": False},
+    ListTokens: {"after": None, "only_index": False},
     NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
     OwnToken: {"sso": False},
+    ServiceHealth: {"tags": (), "node_meta": (), "without_checks": False},
 }
 """The query fields that 0.7.0 lacks, with their defaults. Keys omit these defaults, so that the file
 still serves after an upgrade or a rollback."""

@@ -9,8 +9,10 @@ Changes that happen meanwhile may show up in later pages. So use the index of th
 look for changes afterwards.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
+from operator import attrgetter
+from typing import Any
 
 import msgspec
 
@@ -22,28 +24,61 @@ from coordd.messages.query import (
     KvPairs,
     ListChecks,
     ListLocks,
+    ListNodes,
+    ListSessions,
+    ListTokens,
     Locks,
+    Nodes,
     Query,
     QueryResult,
     ServiceHealth,
+    Sessions,
+    Tokens,
 )
 
-_Paged = KvList | ListChecks | ListLocks | ServiceHealth
+_Paged = KvList | ListChecks | ListLocks | ListNodes | ListSessions | ListTokens | ServiceHealth
+_ORDERS: dict[type, tuple[str, Callable[[Any], Any]]] = {
+    Checks: ("checks", attrgetter("node", "check.id")),
+    Health: ("entries", attrgetter("node.node", "service.service.id")),
+    Nodes: ("nodes", attrgetter("node")),
+    Sessions: ("sessions", attrgetter("id")),
+    Tokens: ("tokens", attrgetter("accessor")),
+}
+"""The field that holds the items of a result, and their sort key."""
 
 
 def first_page[Q](query: Q) -> Q:
     """Return the query for the first page. A query whose result is never long is returned as it is."""
-    is_single_lock = isinstance(query, ListLocks) and query.name
-    if isinstance(query, _Paged) and query.after is None and not is_single_lock:
+    if isinstance(query, _Paged) and query.after is None and not _is_lookup(query):
         return msgspec.structs.replace(query, after="")
     return query
+
+
+def _is_lookup(query: _Paged) -> bool:
+    match query:
+        case ListLocks():
+            return bool(query.name)
+        case ListNodes():
+            return bool(query.node_id)
+        case ListSessions():
+            return bool(query.id)
+        case ListTokens():
+            return bool(query.accessor)
+    return False
+
+
+def without_hints[Q](query: Q) -> Q:
+    """Return the query for all nodes, or for all of a service's instances, whose view many readers share."""
+    if isinstance(query, ServiceHealth):
+        return msgspec.structs.replace(query, tags=(), node_meta=(), without_checks=False)
+    return msgspec.structs.replace(query, node_meta=()) if isinstance(query, ListNodes) else query
 
 
 def next_page(query: Query, value: QueryResult) -> Query | None:
     """Return the query for the page after this one, or None after the last page."""
     if not isinstance(query, _Paged) or query.after is None:
         return None
-    if not isinstance(value, KvPairs | Keys | Checks | Health | Locks) or not value.next:
+    if not isinstance(value, KvPairs | Keys | Checks | Health | Locks | Nodes | Sessions | Tokens) or not value.next:
         return None
     return msgspec.structs.replace(query, after=value.next)
 
@@ -58,15 +93,16 @@ def joined(pages: Sequence[QueryResult]) -> QueryResult:
             return KvPairs(tuple(chain(*(page.pairs for page in pages if isinstance(page, KvPairs)))))
         case Keys():  # keys that a separator combines may continue on the next page
             return Keys(tuple(dict.fromkeys(key for page in pages if isinstance(page, Keys) for key in page.keys)))
-        case Checks():
-            checks = tuple(check for page in pages if isinstance(page, Checks) for check in page.checks)
-            return Checks(checks, servers_passing=first.servers_passing)
-        case Health():
-            entries = tuple(entry for page in pages if isinstance(page, Health) for entry in page.entries)
-            return Health(entries, is_unselected=first.is_unselected)
         case Locks():
             return Locks(tuple(lock for page in pages if isinstance(page, Locks) for lock in page.locks))
-    return first
+    field, key = _ORDERS[type(first)]
+    items: list[Any] = []
+    for page in pages:
+        further = getattr(page, field)
+        if items and further and key(further[0]) <= key(items[-1]):
+            items.clear()  # a server of 0.9 has ignored the cursor, and has sent the whole list
+        items += further
+    return msgspec.structs.replace(first, next="", **{field: tuple(items)})
 
 
 def folded_keys(keys: Iterable[str], query: KvList, following: str = "") -> Keys:

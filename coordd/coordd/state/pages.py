@@ -1,74 +1,139 @@
 """Pagination of long lists, so that no response blocks a server for long.
 
-Each page ends with a cursor for the next one, or "" on the last page. Neither the cursor nor the
-page size may reveal anything about hidden rows. Hidden keys and locks are skipped using the names
-in the token's rules. Checks and instances are paginated only for tokens that may see all of them.
+`paginate` fills every page, by the encoded size of its items. It gets only items that the token may see,
+and the cursor is the position of the page's last item, or "" on the last page. So neither the cursor nor
+the page size reveals anything about hidden rows.
+
+    with scan(rows.sessions, conditions, "id", query.after) as stored:
+        sessions, following = paginate(map(show, filter(may_see, stored)), query.after, attrgetter("id"))
 
 A query that lists, counts or measures the keys of a prefix gets its SQL conditions from `readable_keys`.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import chain, groupby
-from typing import Any, TypeAlias
+from operator import attrgetter
+from typing import Any, TypeAlias, cast
 
 import msgspec
 
 from coordd.access.authorizer import Authorizer, Span
-from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, NodeInfo, ServiceInfo
+from coordd.messages.codec import MAX_FRAME_BYTES
+from coordd.messages.keyspace import prefix_end
 from coordd.state.file.meter import spend_running
 from coordd.state.file.stored_table import SqlValue
 from coordd.state.file.tables import Table
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows
-from coordd.state.schema import CheckRow, LockRow, ServiceRow
 from coordd.state.topics import key_range, prefix_range
 
 MAX_ROWS, MAX_KEYS = 1000, 8000
 MAX_BYTES = 1 << 20
+MAX_RESPONSE_BYTES = MAX_FRAME_BYTES - (32 << 10)
+"""The room for items in a response. The rest is for the cursor and the envelopes of relays."""
 MAX_LOCKS = 250
 """Each lock is shown with all who hold it or wait for it."""
 _CHECK_COST = 3
 """The microseconds that authorizing one key takes."""
-_INSTANCE_BYTES = 4 * 1024
-"""Each instance is shown with its node and its checks."""
+_KEYS_PER_NAME = 4
+"""How many keys a list of directories reads for each name that its previous statement has found."""
 _LEAST = "\0"
 """Appending this to a string gives its successor in sort order."""
-_BETWEEN = "\0"
+SEPARATOR = "\0"
 """The cursor separator. No name contains it."""
+_encode = msgspec.msgpack.Encoder().encode
 
 Condition: TypeAlias = tuple[str, tuple[SqlValue, ...]]
 """An SQL expression and its parameters."""
 
 
+def paginate[Item](
+    items: Iterable[Item], after: str | None, position: Callable[[Item], str], max_items: int | None = None
+) -> tuple[tuple[Item, ...], str]:
+    """Return a page of the items that follow a cursor, and the next cursor. If `after` is None, return all items.
+
+    A page has up to `max_items` items and `MAX_BYTES`, but at least one item. Without `max_items`, it fills a
+    whole response, so that the list is a snapshot with one index whenever that is possible.
+    """
+    if after is None:
+        return tuple(items), ""
+    page: list[Item] = []
+    room = MAX_RESPONSE_BYTES if max_items is None else MAX_BYTES
+    for item in items:
+        room -= len(_encode(item))
+        if room < 0 and page:
+            break
+        page.append(item)
+        if len(page) == max_items:
+            break
+    else:
+        return tuple(page), ""
+    return tuple(page), position(page[-1])
+
+
+def scan[Row: tuple[SqlValue, ...]](
+    table: Table[Row], conditions: Iterable[Condition], order: str, after: str | None
+) -> closing[Generator[Row]]:
+    """Return the rows that meet all conditions and follow a cursor, which has a value for each column in
+    `order`. A row is read and verified only when it is consumed."""
+    conditions = list(conditions)
+    if after:
+        width = order.count(",") + 1
+        position = (after + SEPARATOR * width).split(SEPARATOR)[:width]
+        conditions.append((f"({order}) > ({', '.join('?' * width)})", tuple(position)))
+    where = " AND ".join(text for text, _ in conditions) or "1"
+    parameters = [value for _, values in conditions for value in values]
+    return closing(table.select_each(f"WHERE {where} ORDER BY {order}", parameters))
+
+
+def in_ranges[Row: tuple[SqlValue, ...]](table: Table[Row], ranges: Iterable[Condition], order: str) -> Generator[Row]:
+    """Yield the rows of each range in turn. Close the generator before the next write."""
+    for where, bounds in ranges:
+        yield from table.select_each(f"WHERE {where} ORDER BY {order}", bounds)
+
+
 def pairs(
-    rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
-) -> tuple[list[KvRow], str]:
-    page: list[KvRow] = []
-    room = MAX_BYTES
-    for where, bounds in readable_keys(rows.kv, prefix, authorizer, after=after, part=part):
-        tail = f"WHERE {where} ORDER BY key LIMIT ?"
-        with closing(rows.kv.select_each(tail, (*bounds, MAX_ROWS - len(page)))) as matches:
-            for row in matches:
-                room -= len(row.value)
-                if room < 0 and page:
-                    return page, page[-1].key
-                page.append(row)
-        if len(page) == MAX_ROWS:
-            return page, page[-1].key
-    return page, ""
+    rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: Span | None = None
+) -> tuple[tuple[KvRow, ...], str]:
+    ranges = readable_keys(rows.kv, prefix, authorizer, after=after, part=part)
+    with closing(in_ranges(rows.kv, ranges, "key")) as stored:
+        return paginate(stored, after, attrgetter("key"), MAX_ROWS)
 
 
 def keys(
-    rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None
-) -> tuple[list[str], str]:
-    page: list[str] = []
-    for where, bounds in readable_keys(rows.kv, prefix, authorizer, after=after, part=part):
-        limit = MAX_KEYS - len(page)
-        page += [str(key) for key in rows.kv.column("key", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit))]
-        if len(page) == MAX_KEYS:
-            return page, page[-1]
-    return page, ""
+    rows: Rows, prefix: str, after: str, authorizer: Authorizer, part: Span | None = None, separator: str = ""
+) -> tuple[tuple[str, ...], str]:
+    """Return a page of the readable keys. With a separator, only the first key of each directory is returned."""
+    ranges = readable_keys(rows.kv, prefix, authorizer, after=after, part=part)
+    if separator:
+        return paginate(first_keys(rows, ranges, prefix, separator), after, str, MAX_KEYS)
+    names = chain.from_iterable(_keys_in(rows, where, bounds, MAX_KEYS) for where, bounds in ranges)
+    return paginate(names, after, str, MAX_KEYS)
+
+
+def first_keys(rows: Rows, ranges: Iterable[Condition], prefix: str, separator: str) -> Iterator[str]:
+    """Yield the first key of each directory below a prefix, and the keys that are in none. The other keys of a
+    directory are skipped by a seek. `ranges` must come from `readable_keys`."""
+    start, found = "", 1
+    for where, (low, *others) in ranges:
+        while True:
+            limit, found = min(_KEYS_PER_NAME * max(found, 1), MAX_KEYS), 0
+            chunk = _keys_in(rows, where, (max(str(low), start), *others), limit)
+            for key in chunk:
+                if key >= start:
+                    yield key
+                    found += 1
+                    end = key.find(separator, len(prefix))
+                    start = key + _LEAST if end < 0 else prefix_end(key[: end + len(separator)])
+                    if not start:  # no key can follow this directory
+                        return
+            if len(chunk) < limit:
+                break
+
+
+def _keys_in(rows: Rows, where: str, bounds: tuple[SqlValue, ...], limit: int) -> list[str]:
+    return cast(list[str], rows.kv.column("key", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit)))
 
 
 def version(rows: Rows, prefix: str, authorizer: Authorizer) -> str:
@@ -139,78 +204,3 @@ def readable_ranges(
     low = max(prefix, first, after + _LEAST if after else "")
     end = min(filter(None, (before, *ends)), default=None)
     return authorizer.readable(of, low, end or "", spend_running)
-
-
-def checks(rows: Rows, where: Sequence[str], values: Sequence[str], after: str) -> tuple[list[CheckRow], str]:
-    return _by_node(rows.checks, where, values, after, lambda row: len(row.output) + len(row.notes))
-
-
-def instances(rows: Rows, where: Sequence[str], values: Sequence[str], after: str) -> tuple[list[ServiceRow], str]:
-    return _by_node(rows.services, where, values, after, lambda row: _INSTANCE_BYTES + len(row.tags))
-
-
-def locks(rows: Rows, prefix: str, after: str | None, authorizer: Authorizer) -> tuple[list[LockRow], str]:
-    """Return one page of the locks that the token may read, or all of them if `after` is None."""
-    page: list[LockRow] = []
-    for where, bounds in readable_locks(prefix, after or "", authorizer):
-        maximum = -1 if after is None else MAX_LOCKS - len(page)
-        page += rows.locks.select(f"WHERE {where} ORDER BY name LIMIT ?", (*bounds, maximum))
-        if len(page) == MAX_LOCKS and after is not None:
-            return page, page[-1].name
-    return page, ""
-
-
-def of_node[Row: (CheckRow, ServiceRow)](
-    table: Table[Row], where: str, values: Sequence[str | int | bytes], after: str | None
-) -> Iterator[Row]:
-    """Yield one node's rows whose id is above `after`, in chunks. None yields no rows."""
-    while after is not None:
-        chunk = table.select(f"WHERE {where} AND id > ? ORDER BY id LIMIT ?", (*values, after, MAX_ROWS))
-        yield from chunk
-        after = chunk[-1].id if len(chunk) == MAX_ROWS else None
-
-
-def entry_position(after: str) -> tuple[str | None, str]:
-    """Return the last service id and check id for a cursor of `node_entry`. None is past all services."""
-    kind, _, last_id = after.partition(_BETWEEN)
-    return (None, last_id) if kind == "check" else (last_id, "")
-
-
-def node_entry(node: NodeInfo, services: Iterable[ServiceInfo], checks: Iterable[CheckInfo]) -> Catalog:
-    """Return a page of a node's entry. Services come before checks."""
-    shown_services: list[ServiceInfo] = []
-    shown_checks: list[CheckInfo] = []
-    room, cursor = MAX_BYTES, ""
-    for info in chain[ServiceInfo | CheckInfo](services, checks):
-        if isinstance(info, ServiceInfo):
-            shown_services.append(info)
-            position = "service", info.service.id
-        else:
-            shown_checks.append(info)
-            position = "check", info.check.id
-        room -= len(msgspec.msgpack.encode(info))
-        if room < 0 or len(shown_services) + len(shown_checks) == MAX_ROWS:
-            cursor = _BETWEEN.join(position)
-            break
-    return Catalog((CatalogEntry(node, tuple(shown_services), tuple(shown_checks)),), cursor)
-
-
-def _by_node[Row: (CheckRow, ServiceRow)](
-    table: Table[Row], where: Sequence[str], values: Sequence[str], after: str, size: Callable[[Row], int]
-) -> tuple[list[Row], str]:
-    node, _, last_id = after.partition(_BETWEEN)
-    tail = f"WHERE {' AND '.join([*where, '(node, id) > (?, ?)'])} ORDER BY node, id LIMIT ?"
-    candidates = table.select(tail, (*values, node, last_id, MAX_ROWS))
-    shown = candidates[: _fitting([size(row) for row in candidates], MAX_BYTES)]
-    if not shown or (len(shown) == len(candidates) and len(candidates) < MAX_ROWS):
-        return shown, ""
-    return shown, f"{shown[-1].node}{_BETWEEN}{shown[-1].id}"
-
-
-def _fitting(sizes: Sequence[int], room: int) -> int:
-    total = 0
-    for count, size in enumerate(sizes):
-        total += size
-        if total > room:
-            return max(1, count)
-    return len(sizes)

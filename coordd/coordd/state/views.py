@@ -1,6 +1,6 @@
 """Converts rows to the structs of `messages.client`, as clients see them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 
@@ -165,8 +165,15 @@ def scope_digest(prefix: str, authorizer: Authorizer) -> str:
     return blake2b(to_json(list(pages.readable_ranges(prefix, "", authorizer))).encode(), digest_size=16).hexdigest()
 
 
-def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:
-    """Return only the names of these keys, without reading the values. Raises: Refused."""
+def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer, separator: str = "") -> Sequence[str]:
+    """Return only the names of these keys, without reading the values. With a separator, only the first key of
+    each directory is returned. Raises: Refused."""
+    if separator:
+        keys, size = [], 0
+        for key in pages.first_keys(rows, pages.readable_keys(rows.kv, prefix, authorizer), prefix, separator):
+            _check_size(size := size + len(key.encode()) + 5)
+            keys.append(key)
+        return keys
     parts = [(f"WHERE {where}", bounds) for where, bounds in pages.readable_keys(rows.kv, prefix, authorizer)]
     _check_size(sum(rows.kv.scalar(f"sum({_KEY_BYTES} + 5)", where, bounds) for where, bounds in parts))
     return [str(key) for where, bounds in parts for key in rows.kv.column("key", f"{where} ORDER BY key", bounds)]

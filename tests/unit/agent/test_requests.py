@@ -218,7 +218,7 @@ async def test_reads_of_woken_waiters_have_limited_concurrency(
     woken = [shared.join(Read(KvGet(f"{n}")), "", 5, woken=True).future() for n in range(5)]
     await eventually(lambda: reads(cluster) == 2)
     other = shared.join(Read(ListNodes()), "", 5).future()
-    await eventually(lambda: cluster.proxy.bodies[-1] == Read(ListNodes()))
+    await eventually(lambda: cluster.proxy.bodies[-1] == Read(ListNodes(after="")))
     assert reads(cluster) == 3
     cluster.proxy.resume()
     await asyncio.gather(other, *woken)

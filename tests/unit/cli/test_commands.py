@@ -71,6 +71,7 @@ from coordd.messages.query import (
     CheckInfo,
     Checks,
     KvList,
+    ListChecks,
     Registered,
     RegisteredService,
 )
@@ -461,7 +462,10 @@ def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
     assert "operator history on" in keys.stderr
     assert cli.run("checks", "list", "--status", "passed").returncode == 2
     assert cells("nodes")[1] == ["h1", "10.0.0.1", "passing"]
+    server.seen.clear()
     assert cells("nodes", "list") == cells("nodes")
+    queries = (body.query for body in server.seen if isinstance(body, Read))
+    assert {query.without_services for query in queries if isinstance(query, ListChecks)} == {True}
     assert cells("members") == [
         ["NAME", "KIND", "ADDRESS", "STATE", "ROLE", "VERSION"],
         ["s1", "server", server.address, "alive", "leader", version()],

@@ -122,8 +122,8 @@ def test_filtered_instances_stay_marked_as_unselected(remote: Remote) -> None:
     assert failover.filtered(ReadResult(1, health), with_rules("{}")) == ReadResult(1, Health(()), filtered=True)
 
 
-async def test_filtered_failover_has_no_pages(fixture: GatewayFixture, remote: Remote) -> None:
-    await instances(fixture, remote, Read(ServiceHealth("db", after="secret")), "db")
+async def test_filtered_failover_has_no_pages_or_hints(fixture: GatewayFixture, remote: Remote) -> None:
+    await instances(fixture, remote, Read(ServiceHealth("db", after="secret", without_checks=True)), "db")
     assert [query for query, _ in remote.requests] == [ServiceHealth("db")]
 
 

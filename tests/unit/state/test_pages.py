@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+from typing import Any
 
 import msgspec
 import pytest
@@ -13,9 +14,10 @@ from coordd.client.recipes.pages import Pages
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages import query as q
+from coordd.messages.acl import AclSetToken
 from coordd.messages.client import ReadResult
 from coordd.messages.key_bytes import text_of
-from coordd.messages.pages import next_page
+from coordd.messages.pages import first_page, folded_keys, joined, next_page
 from coordd.state import pages, topics, views
 from tests.support.state.harness import StateHarness, with_rules
 
@@ -30,6 +32,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_KEYS", 3)
     monkeypatch.setattr(pages, "MAX_BYTES", 100)
     monkeypatch.setattr(pages, "MAX_LOCKS", 2)
+    monkeypatch.setattr(pages, "MAX_RESPONSE_BYTES", 100)
 
 
 @pytest.fixture
@@ -80,6 +83,7 @@ def test_hidden_keys_do_not_count_towards_the_size_limit(
         q.ServiceHealth("Web"),
         q.ServiceHealth("web", mesh=True),
         q.ListNodes(),
+        q.ListSessions(),
         q.ListLocks(),
         q.ListLocks("a2"),
         q.ListLocks(prefix="a"),
@@ -113,7 +117,7 @@ def test_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -
     assert full.get(q.Health, q.ServiceHealth("web", after="")).next
 
 
-@pytest.mark.parametrize(("max_bytes", "sizes"), [(1, [1] * 7 + [0]), (10_000, [4, 3])])
+@pytest.mark.parametrize(("max_bytes", "sizes"), [(1, [1] * 7), (10_000, [4, 3])])
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, with_rules('{"node": {"n1": "read"}, "service": {"web": "read"}}')])
 def test_node_pages_skip_nothing_if_earlier_rows_are_removed(
     full: StateHarness, monkeypatch: pytest.MonkeyPatch, authorizer: Authorizer, max_bytes: int, sizes: list[int]
@@ -161,7 +165,157 @@ def test_only_index_returns_the_index_without_rows(full: StateHarness, query: q.
     bare = msgspec.structs.replace(query, only_index=True)
     assert full.ask(bare).index == full.ask(query).index
     assert msgspec.structs.astuple(full.ask(bare).value)[0] == ()
-    assert full.ask(bare, SOME).value == full.ask(query, SOME).value
+    seen = full.value(bare, SOME)
+    assert msgspec.structs.astuple(seen)[:2] == ((), "")
+    full.done(c.Register("n2", "hidden", services=(c.ServiceDefinition("w", "web", port=1),)))
+    assert full.value(bare, SOME) == full.value(first_page(bare), SOME) == seen
+    full.done(c.Register("n1", "visible", checks=(c.CheckDefinition("last", ""),)))
+    assert full.value(bare, SOME) != seen
+
+
+def read_pages(state: StateHarness, first: q.Query, authorizer: Authorizer = ALLOW_ALL) -> list[q.QueryResult]:
+    results = [state.value(query := first_page(first), authorizer)]
+    while (following := next_page(query, results[-1])) is not None:
+        results.append(state.value(following, authorizer))
+    return results
+
+
+def add_host(state: StateHarness, name: str, service: str = "web") -> None:
+    services = (c.ServiceDefinition(service, service, address="10.0.0.9"),)
+    details = (c.ServiceDetails(service, "connect-proxy", "app", "{}"),)
+    checks = (c.CheckDefinition(service, "", "passing", service), c.CheckDefinition("disk", ""))
+    state.done(c.Register(name, "10.0.0.1", services=services, service_details=details, checks=checks, external=True))
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        q.ListNodes(),
+        q.ListChecks(),
+        q.ListSessions(),
+        q.ServiceHealth("web"),
+        q.ServiceHealth("app", mesh=True),
+        q.ServiceHealth("", address="10.0.0.9"),
+    ],
+    ids=["nodes", "checks", "sessions", "instances", "mesh", "address"],
+)
+def test_pages_of_a_token_with_a_denial_do_not_depend_on_hidden_rows(
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, query: q.Query
+) -> None:
+    monkeypatch.setattr(pages, "MAX_RESPONSE_BYTES", 60)
+    rules = {f"{kind}_prefix": {"": "read", "x": "deny", "z": "deny"} for kind in ("node", "service", "session")}
+    token = with_rules(json.dumps(rules))
+    state.raise_level()
+    for name in ("a", "b", "c", "y1", "y2"):
+        add_host(state, name)
+        state.session(f"session-{name}", node=name)
+    before = read_pages(state, query, token)
+    assert len(before) > 1
+    assert joined(before) == state.value(query, token)
+    for name in ("x", "z"):
+        add_host(state, name)
+        add_host(state, "b", service=name)
+        state.session(f"session-{name}", node=name)
+    assert read_pages(state, query, token) == before
+
+
+@pytest.mark.parametrize("query", [q.ListTokens(), q.ListTokens(matching=("T1", "t3", "t4"))], ids=["all", "matching"])
+def test_tokens_are_paginated(state: StateHarness, monkeypatch: pytest.MonkeyPatch, query: q.ListTokens) -> None:
+    monkeypatch.setattr(pages, "MAX_RESPONSE_BYTES", 1)
+    state.raise_level()
+    for number in range(5):
+        state.done(AclSetToken(f"t{number}", bytes([number]) * 32))
+    whole = state.get(q.Tokens, query)
+    listed = read_pages(state, query)
+    assert len(listed) == len(whole.tokens) >= 3
+    assert joined(listed) == whole
+    assert state.value(q.ListTokens(only_index=True)) == q.Tokens(())
+
+
+def test_whole_list_from_a_server_that_ignores_the_cursor_replaces_earlier_pages(full: StateHarness) -> None:
+    whole = full.value(q.ListChecks())
+    first = full.get(q.Checks, q.ListChecks(after=""))
+    assert first.next
+    assert joined([first, whole]) == whole
+
+
+def test_page_of_long_keys_is_bounded_in_bytes(state: StateHarness) -> None:
+    for letter in "abc":
+        state.done(c.KvPut(letter * 60, b""))
+    assert state.value(q.KvList("", keys_only=True, after="")) == q.Keys(("a" * 60,), "a" * 60)
+
+
+def test_page_of_instances_reads_few_rows_beyond_its_end(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "MAX_ROWS", 1000)
+
+    def cost(nodes: range) -> int:
+        for number in nodes:
+            state.done(c.Register(f"n{number:03}", "1", services=(c.ServiceDefinition("web", "web"),)))
+        state.value(query := q.ServiceHealth("web", after=""))  # fills the caches
+        return state.sqlite_steps(lambda: state.value(query))
+
+    assert cost(range(50)) == cost(range(50, 150))
+
+
+@pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
+def test_hints_omit_only_rows_that_do_not_match(state: StateHarness, authorizer: Authorizer) -> None:
+    tags = {"plain": ("v1",), "both": ("V1", 'a"b'), "kelvin": ("\N{KELVIN SIGN}",), "none": ()}
+    services = tuple(c.ServiceDefinition(id, "web", tags[id]) for id in tags)
+    checks = (c.CheckDefinition("disk", ""), c.CheckDefinition("http", "", "passing", "plain"))
+    state.done(c.Register("n1", "1", meta={"rack": "1", "os": ""}, services=services, checks=checks))
+
+    def ids(**hints: Any) -> set[str]:
+        entries = state.get(q.Health, q.ServiceHealth("web", **hints), authorizer).entries
+        return {entry.service.service.id for entry in entries}
+
+    assert ids(tags=("v1",)) - {"kelvin"} == {"plain", "both"}
+    assert ids(tags=("v1", 'A"B')) - {"kelvin"} == {"both"}
+    assert ids(tags=("k",)) == {"kelvin"}
+    for meta, matches in (((("rack", "1"), ("os", "")), True), ((("rack", "1"), ("os", "1")), False)):
+        assert bool(ids(node_meta=meta)) is matches
+        assert bool(state.get(q.Nodes, q.ListNodes(node_meta=meta), authorizer).nodes) is matches
+        assert bool(state.get(q.Checks, q.ListChecks(node_meta=meta), authorizer).checks) is matches
+    bare = state.get(q.Health, q.ServiceHealth("web", without_checks=True), authorizer)
+    assert [entry.checks for entry in bare.entries] == [()] * len(tags)
+    (of_node,) = state.get(q.Checks, q.ListChecks(without_services=True), authorizer).checks
+    assert of_node.check.id == "disk"
+
+
+def test_index_of_checks_by_node_metadata_follows_the_nodes(full: StateHarness) -> None:
+    full.done(c.Register("n1", "1", meta={"rack": "1"}))
+    assert full.ask(q.ListChecks(node_meta=(("rack", "1"),))).index == full.index
+
+
+@pytest.mark.parametrize("after", [None, ""])
+@pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
+def test_separator_list_seeks_past_each_directory(
+    state: StateHarness, monkeypatch: pytest.MonkeyPatch, authorizer: Authorizer, after: str | None
+) -> None:
+    monkeypatch.setattr(pages, "MAX_KEYS", 8000)
+    query = q.KvList("a/", True, "/", after)
+
+    def cost(numbers: range) -> int:
+        for number in numbers:
+            state.done(c.KvPut(f"a/{number % 2}/{number}", b""))
+        assert state.value(query, authorizer) == q.Keys(("a/0/", "a/1/"))  # also caches the prefix's index
+        return state.sqlite_steps(lambda: state.value(query, authorizer))
+
+    assert cost(range(20)) == cost(range(20, 100))
+
+
+def test_separator_list_equals_the_folded_keys(state: StateHarness) -> None:
+    rng = random.Random(13)
+
+    def name() -> str:
+        return "".join(rng.choices("ab/\U0010ffff", k=rng.randrange(1, 5)))
+
+    for _ in range(120):
+        state.done(c.KvPut(name(), b""))
+    for _ in range(150):
+        token = with_rules(json.dumps({"key_prefix": {"": "read", name(): "deny", name(): "deny"}}))
+        query = q.KvList(rng.choice(["", "a", "b/"]), True, rng.choice(["/", "a/", "//", "\U0010ffff"]))
+        expected = folded_keys(state.get(q.Keys, q.KvList(query.prefix, True), token).keys, query)
+        assert state.value(query, token) == joined(read_pages(state, query, token)) == expected, query
 
 
 def test_restricted_token_sees_only_its_own_changes(full: StateHarness) -> None:

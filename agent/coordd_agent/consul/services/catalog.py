@@ -34,6 +34,7 @@ from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.failover import joined_names
+from coordd_agent.consul.services.hints import with_hints
 from coordd_agent.consul.services.registration import (
     Deregistration,
     Registration,
@@ -128,7 +129,7 @@ async def _nodes(request: Request) -> Read[list[Node]]:
         nodes = [node for node in unless_peer(request, result.nodes) if has_meta(node.meta, wanted)]
         return (documents.node(node, request.agent.datacenter) for node in ordered(nodes, lambda node: node.node))
 
-    return Read(ListNodes(), show, filter="node")
+    return Read(with_hints(request, ListNodes()), show, filter="node")
 
 
 async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
@@ -188,7 +189,10 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[Catal
         entries = ordered(shown, lambda entry: entry.node.node)
         return (documents.catalog_service(entry.node, entry.service, datacenter) for entry in entries)
 
-    return Read(ServiceHealth(service, mesh), show, filter="catalog service")
+    query = ServiceHealth(service, mesh)
+    if not servers:  # the servers are shown only if nothing is registered
+        query = with_hints(request, query, without_checks=True)
+    return Read(query, show, filter="catalog service")
 
 
 def named(request: Request, what: str, missing: str) -> str:

@@ -12,6 +12,7 @@ from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.catalog import named
 from coordd_agent.consul.services.documents import check
+from coordd_agent.consul.services.hints import with_hints
 from coordd_agent.consul.services.selection import (
     FILTER,
     NEAR,
@@ -76,8 +77,9 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
         return (documents.health_entry(entry, request.agent.datacenter) for entry in fitting)
 
     near = bool(request.first("near"))
+    query = ServiceHealth(service, mesh)
     return Read(
-        ServiceHealth(service, mesh),
+        query if servers else with_hints(request, query),  # the servers are shown only if nothing is registered
         _if_passing(request, show),
         filter="health entry",
         streamed=not near,
@@ -119,7 +121,7 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
     wanted = node_meta(request)
     nodes: set[str] = set()
     if wanted:
-        catalog = await request.cluster.find(ListNodes(), Nodes)
+        catalog = await request.cluster.find(with_hints(request, ListNodes()), Nodes)
         nodes = {node.node for node in catalog.nodes if has_meta(node.meta, wanted)}
     ordered = await in_order(request)
 
@@ -127,7 +129,7 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
         shown = [info for info in unless_peer(request, checks) if not wanted or info.node in nodes]
         return map(check, ordered(shown, lambda info: info.node))
 
-    return await read_checks(request, query, show)
+    return await read_checks(request, with_hints(request, query), show)
 
 
 def _times(request: Request) -> Read:

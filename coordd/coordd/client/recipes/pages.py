@@ -24,13 +24,13 @@ neither pass gives a snapshot, the read fails. Only a `stale` read returns the l
 
 A filtered list that spans groups has no version. A `default` read of it needs two equal passes.
 
-Lists that span Raft groups are routed as described in `routing.py`. Checks, instances and locks are
-no snapshot.
+Lists that span Raft groups are routed as described in `routing.py`. Any other list is no snapshot
+if it has several pages.
 
 **A filtered page's index follows only that page.** The lowest index would hide a change from a
 blocking query. The highest may be newer than the pages before it, so it is valid only for a later
-pass. Filtered locks are therefore read twice if a later page is the newest. Filtered checks and
-instances arrive in one reply.
+pass. Such lists are therefore read twice if a later page is the newest. That is rare except for locks,
+because the other filtered lists have pages only if they exceed one response.
 """
 
 from bisect import bisect_left

@@ -15,7 +15,7 @@ from coordd.fair_queue import Owner
 from coordd.messages.coordinate import ListCoordinates
 from coordd.messages.keyspace import Choice, KvRead
 from coordd.messages.prepared_query import FindPreparedQuery
-from coordd.messages.query import Query, ResolveToken, ServiceHealth
+from coordd.messages.query import ListChecks, Query, ResolveToken, ServiceHealth
 from coordd.server.consensus.node import Node
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
@@ -146,7 +146,7 @@ class Results:
         if index is not None and shown == (max(index, floor), False):
             return None, False
         queries = self._node.queries
-        if queries.has_jobs and queries.has(self._key(request, bool(after))):
+        if _follows_full_page(query) or (queries.has_jobs and queries.has(self._key(request, bool(after)))):
             raise OverBudgetError
         return machine.query(query, authorizer, accessor, self._authority.date()), True
 
@@ -190,6 +190,11 @@ def _changed(request: _Authorized, machine: StateView) -> Index | None:
     if is_restricted(request.query, request.authorizer) or _leaves_out(request.query):
         return None
     return max(1, machine.topic_index(machine.topics(request.query)))
+
+
+def _follows_full_page(query: Query) -> bool:
+    """Return whether an attempt on the loop is likely to be wasted: a full page of these lists exceeds its budget."""
+    return isinstance(query, ListChecks | ServiceHealth) and bool(query.after)
 
 
 def _leaves_out(query: Query) -> bool:

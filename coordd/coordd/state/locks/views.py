@@ -1,6 +1,6 @@
 """Client views of locks: holders, waiters and past holders."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -105,11 +105,14 @@ def _past(row: LockGrantRow, clock: WallClock) -> PastHolder:
     return PastHolder(_holder(row, clock), clock(row.ended), _ENDS[row.how], row.reason)
 
 
-def locked_keys(
-    rows: Rows, query: ListLocks, after: str, maximum: int | None, authorizer: Authorizer
-) -> tuple[list[LockInfo], str]:
-    """Return the readable keys that are locked through Consul's API, and the cursor of the next
-    page.
+def position(lock: LockInfo) -> str:
+    """Return the cursor of the page that follows a lock or a locked key."""
+    return KEY_CURSOR_PREFIX + lock.name if lock.key else lock.name
+
+
+def locked_keys(rows: Rows, query: ListLocks, after: str, authorizer: Authorizer) -> Iterator[LockInfo]:
+    """Yield the readable keys that are locked through Consul's API. If the query is paginated, each
+    readable range yields at most a page of them.
 
     A key such as `app/leader` is not a queued lock (`locks.py`): contenders poll for it.
     `app/.lock` is the lock `app`, and is not listed twice. Keys attached to etcd leases are omitted
@@ -117,18 +120,16 @@ def locked_keys(
     """
     if query.name:
         row = rows.kv.get(query.name)
-        seen = row is not None and is_locked(row.key, row.session) and authorizer.allows("key", row.key, "read")
-        return [_locked_key(row.key, row.session)] if row is not None and seen else [], ""
-    locked: list[LockInfo] = []
+        if row is not None and is_locked(row.key, row.session) and authorizer.allows("key", row.key, "read"):
+            yield _locked_key(row.key, row.session)
+        return
+    limit = -1 if query.after is None else pages.MAX_LOCKS
     for where, bounds in pages.readable_keys(rows.kv, query.prefix, authorizer, after=after, matching=(LOCKED_KEY, ())):
-        limit = -1 if maximum is None else maximum - len(locked)
-        tail = f"WHERE {where} ORDER BY key LIMIT ?"
-        for held in rows.kv.column("key || char(0) || session", tail, (*bounds, limit)):
+        for held in rows.kv.column(
+            "key || char(0) || session", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit)
+        ):
             key, _, session = str(held).partition("\0")
-            locked.append(_locked_key(key, session))
-        if len(locked) == maximum:
-            return locked, KEY_CURSOR_PREFIX + locked[-1].name
-    return locked, ""
+            yield _locked_key(key, session)
 
 
 def _locked_key(key: str, session: str) -> LockInfo:

@@ -107,7 +107,7 @@ async def test_key_listing_is_paged_and_skips_nested_keys(consul: ConsulApi, mon
     sent = len(consul.cluster.proxy.bodies)
     listing = await consul.get("/v1/coordd/keys")
     assert listing.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
-    assert len(consul.cluster.proxy.bodies) - sent == 2
+    assert len(consul.cluster.proxy.bodies) - sent == 1
     assert (await consul.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
     assert (await consul.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
     assert (await consul.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}

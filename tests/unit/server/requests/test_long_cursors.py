@@ -26,19 +26,21 @@ _LISTS = {
     "locked keys": q.ListLocks(after="", keys=True),
     "timeline of locks": ListTimeline(lock="", limit=1),
     "checks": q.ListChecks(after=""),
+    "nodes": q.ListNodes(after=""),
     "instances": q.ServiceHealth("web", after=""),
 }
 
 
 @pytest.mark.parametrize("name", _LISTS)
 def test_list_is_paged_with_longest_names(single: RequestHarness, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    for size in ("MAX_ROWS", "MAX_KEYS", "MAX_LOCKS"):
+    for size in ("MAX_ROWS", "MAX_KEYS", "MAX_LOCKS", "MAX_RESPONSE_BYTES"):
         monkeypatch.setattr(f"coordd.state.pages.{size}", 1)
     services = tuple(c.ServiceDefinition(letter.ljust(limits.SERVICE_ID.size, _WIDE), "web") for letter in "ab")
     checks = tuple(c.CheckDefinition(letter.ljust(limits.CHECK_ID.size, _WIDE), "up") for letter in "ab")
     single.write_all(
         EnableVersions(""),
         c.Register(_NODE, "10.0.0.1", services=services, checks=checks, external=True),
+        c.Register(_NODE.replace(_WIDE, chr(ord(_WIDE) + 1)), "10.0.0.2", external=True),
         c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),
         *(c.KvPut(key, b"", acquire="s") for key in _KEYS),
         c.DestroySession("s"),

@@ -17,7 +17,7 @@ from coordd.messages.command import (
     Transaction,
 )
 from coordd.messages.keyspace import KvRead, ReadRange
-from coordd.messages.query import KvGet, KvList, KvPairs, Query
+from coordd.messages.query import KvGet, KvList, KvPairs, ListChecks, Query, ServiceHealth
 from coordd.server.runtime import query_runner
 from coordd.state.machine import Machine
 from coordd.state.rows import Rows
@@ -71,6 +71,16 @@ def has_tasks() -> bool:
         if thread.name == "task":
             thread.join(5)
     return any(thread.name == "task" for thread in threading.enumerate())
+
+
+@pytest.mark.parametrize(("after", "snapshots"), [("", 0), ("n1\0web", 2)], ids=["first", "later"])
+def test_later_page_of_the_catalog_is_not_attempted_on_the_loop(
+    server: RequestHarness, after: str, snapshots: int
+) -> None:
+    before = server.metrics.long_queries
+    for query in (ListChecks(after=after), ServiceHealth("web", after=after)):
+        expect(ReadResult, server.request(Read(query), token=ROOT))
+    assert server.metrics.long_queries - before == snapshots
 
 
 def test_snapshot_is_freed_without_the_garbage_collector(server: RequestHarness) -> None:

@@ -170,6 +170,11 @@ def test_query_lends_its_token_only_for_what_it_selects(lending: StateHarness) -
         assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "the instances exist"
 
 
+def test_omitting_checks_does_not_select_a_critical_instance(lending: StateHarness) -> None:
+    lending.done(c.Register("n1", "10.0.0.1", checks=(c.CheckDefinition("http", "", "critical", "web"),)))
+    assert instances(lending, ServiceHealth("web", prepared="id-1", without_checks=True)) == []
+
+
 def test_instances_that_no_query_selects_are_marked(lending: StateHarness) -> None:
     def is_unselected(service: str, prepared: str, query_access: str = "deny") -> bool:
         rules = {"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "query_prefix": {"": query_access}}

@@ -1,0 +1,30 @@
+"""Adds a request's `tag` and `node-meta` to its query, so that the server omits what the agent would drop.
+
+The agent still filters each result, because these fields are only hints (`ServiceHealth`).
+"""
+
+from msgspec.structs import replace
+
+from coordd import limits
+from coordd.messages.query import ListChecks, ListNodes, ServiceHealth
+from coordd_agent.consul.endpoint import Request
+from coordd_agent.consul.services.selection import node_meta
+
+
+def with_hints[Q: (ListChecks, ListNodes, ServiceHealth)](
+    request: Request, query: Q, *, without_checks: bool = False
+) -> Q:
+    """Return the query with the request's hints, unless a cache may serve the request. The caches of the agent
+    and of the WAN gateway hold one result for all filters, which also serves them during an outage."""
+    if request.cluster.cache is not None or request.agent.datacenter != request.agent.datacenters.here:
+        return query
+    meta = tuple(pair for pair in node_meta(request).items() if all(map(_is_sendable, pair)))
+    if isinstance(query, ServiceHealth):
+        tags = tuple(filter(_is_sendable, request.parameters.get("tag", ())))
+        return replace(query, tags=tags, node_meta=meta, without_checks=without_checks)
+    return replace(query, node_meta=meta)
+
+
+def _is_sendable(value: str) -> bool:
+    """Return False for a value that could make the read fail, when it should only match nothing."""
+    return len(value) <= limits.METADATA_VALUE.size and value.isprintable()
