@@ -175,7 +175,8 @@ class Side:
             with self._open(path, body) as reply:
                 return reply.status, json.load(reply)
         except urllib.error.HTTPError as error:
-            return error.code, json.load(error)
+            with error:
+                return error.code, json.load(error)
 
     def _open(self, path: str, body: Any, timeout: float = TIMEOUT_S) -> Any:
         document = json.dumps(self._written(body)).encode()

@@ -55,8 +55,9 @@ def test_lease_is_a_session_whose_revocation_deletes_its_keys(cluster: ServerClu
     with urllib.request.urlopen(f"{api.agent.http}/v1/session/list", timeout=TIMEOUT_S) as reply:
         (session,) = json.load(reply)
     assert session["ID"].endswith(f"{int(lease):016x}"[-12:])
-    with pytest.raises(urllib.error.HTTPError):
+    with pytest.raises(urllib.error.HTTPError) as refused:
         api.ask("lease/revoke", {"ID": 0})
+    refused.value.close()
     api.ask("lease/revoke", {"ID": lease})
     assert coordctl(cluster, "kv", "get", "live/a").returncode == 3
 

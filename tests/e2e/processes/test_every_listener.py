@@ -72,6 +72,7 @@ def http_status(agent: AgentProcess, method: str, target: str, body: bytes | Non
         with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
             return int(reply.status)
     except urllib.error.HTTPError as error:
+        error.close()
         return error.code
 
 
