@@ -3,19 +3,22 @@
 
 Long expressions and regular expressions can be slow for each item. They run in a worker thread
 (`access/worker.py`), and fail after `limits.FILTER_TIME`.
+
+An endpoint can push the conditions of `required` down to the servers, which then return fewer rows.
+The whole filter is still applied to those rows.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import UnionType
 from typing import Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from coordd import limits
 from coordd.errors import InvalidError, NoLeaderError, TimedOutError
-from coordd.expressions.filters import compile_expression, load_parser
+from coordd.expressions.filters import compile_expression, load_parser, required_conditions
 from coordd.expressions.patterns import search_budget
-from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Test, Text
+from coordd.expressions.schema import Condition, Flag, Items, Map, Number, Shape, Strings, Test, Text
 from coordd.processes.garbage import thread_time_without_gc
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json, Request
@@ -50,6 +53,41 @@ async def of_request(kind: str, request: Request) -> Callable[[Json], Json]:
     await budget.in_thread(partial(_validate, kind, expression), request.token)
     # Only the cache keeps the compiled filter: thousands of blocking queries may wait, each with its own.
     return lambda document: compiled(kind, expression)(document)
+
+
+class Required(NamedTuple):
+    """The conditions that every item must satisfy to match a filter."""
+
+    conditions: tuple[Condition, ...] = ()
+
+    def value(self, field: str) -> str:
+        """Return the string that a field must equal, or ""."""
+        return next((value for *test, value in self.conditions if test == [(field,), "=="]), "")
+
+    def members(self, field: str) -> set[str]:
+        """Return the strings that a list must contain."""
+        return {value for *test, value in self.conditions if test == [(field,), "contains"]}
+
+    def entries(self, field: str) -> dict[str, str]:
+        """Return the entries that a map must have."""
+        equalities = ((selector, value) for selector, operator, value in self.conditions if operator == "==")
+        return {selector[1]: value for selector, value in equalities if selector[:-1] == (field,)}
+
+
+async def required(request: Request) -> Required:
+    """Return the conditions of the request's `filter=`. A long or invalid expression has none."""
+    expression = request.first("filter")
+    if not expression or len(expression) > _SHORT:
+        return Required()
+    await load_parser()
+    return _required(expression)
+
+
+@lru_cache(256)
+def _required(expression: str) -> Required:
+    conditions = required_conditions(expression)
+    # Escapes can produce strings that no query can carry, such as lone surrogates.
+    return Required(tuple(each for each in conditions if "".join((*each.selector, each.value)).isprintable()))
 
 
 def _validate(kind: str, expression: str) -> None:

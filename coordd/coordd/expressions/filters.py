@@ -13,7 +13,7 @@ from functools import cache
 
 from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.schema import Shape, Test
+from coordd.expressions.schema import Condition, Shape, Test
 from coordd.limits.limit import MIB
 from coordd.lru import SharedCache
 
@@ -44,6 +44,14 @@ def selects(expression: str, shape: Shape, item: object) -> bool:
 
     with search_budget(_SELECTOR_S):
         return compile_expression(expression, shape)(item)
+
+
+def required_conditions(expression: str) -> tuple[Condition, ...]:
+    """Return the equalities and membership tests that are outside of any `or` and `not`, or none for
+    invalid syntax. Selectors are not validated, and regular expressions are not compiled."""
+    from coordd.expressions.parser import parse_conditions
+
+    return parse_conditions(expression)
 
 
 async def load_parser() -> None:

@@ -12,7 +12,7 @@ from lark.exceptions import UnexpectedInput, UnexpectedToken, VisitError
 from coordd import limits
 from coordd.errors import InvalidError
 from coordd.expressions.patterns import CompileBudget
-from coordd.expressions.schema import Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
+from coordd.expressions.schema import Condition, Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
 
 _ESCAPED = re.compile(
     r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))*+""", re.DOTALL
@@ -46,6 +46,7 @@ class _Part(NamedTuple):
     depth: int
     make: Callable[[Shape, CompileBudget], Test]
     """Builds the predicate for a shape."""
+    required: tuple[Condition, ...] = ()
 
 
 class _FilterError(Exception):
@@ -65,6 +66,15 @@ def parse(expression: str, shape: Shape) -> tuple[Test, int]:
     except _FilterError as error:
         raise InvalidError(_encodable(error)) from error
     return test, budget.memory
+
+
+def parse_conditions(expression: str) -> tuple[Condition, ...]:
+    """Implement `filters.required_conditions`."""
+    try:
+        part: Any = _PARSER.parse(expression)
+    except UnexpectedInput, VisitError, _FilterError:
+        return ()
+    return tuple(part.required)
 
 
 def _encodable(error: Exception) -> str:
@@ -93,7 +103,7 @@ class _Builder(Transformer[Any, Any]):
         return _joined(parts, any)
 
     def all(self, *parts: _Part) -> _Part:
-        return _joined(parts, all)
+        return _joined(parts, all)._replace(required=tuple(condition for part in parts for condition in part.required))
 
     def negated(self, part: _Part) -> _Part:
         def make(shape: Shape, budget: CompileBudget) -> Test:
@@ -163,7 +173,9 @@ class _Match(NamedTuple):
 
 def _matching(selector: tuple[str, ...], verb: str, value: str, *, negative: bool) -> _Part:
     match = _Match(selector, verb, value, negative)
-    return _Part(0, lambda shape, budget: _reach(match, shape, selector, budget))
+    is_required = verb in ("Equal", "In") and not negative
+    required = (Condition(selector, "==" if verb == "Equal" else "contains", value),) if is_required else ()
+    return _Part(0, lambda shape, budget: _reach(match, shape, selector, budget), required)
 
 
 def _reach(match: _Match, shape: Shape, names: tuple[str, ...], budget: CompileBudget) -> Test:

@@ -3,7 +3,7 @@ Strings, "Meta": Map(Text), "Checks": Items({"Status": Text})}`."""
 
 from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 
 class Leaf(Enum):
@@ -36,3 +36,11 @@ class Items(NamedTuple):
 Shape: TypeAlias = "Leaf | Map | Items | Mapping[str, Shape]"
 
 Test = Callable[[Any], bool]
+
+
+class Condition(NamedTuple):
+    """A comparison that every item which matches an expression satisfies."""
+
+    selector: tuple[str, ...]
+    operator: Literal["==", "contains"]
+    value: str

@@ -1,6 +1,6 @@
 """/v1/catalog: nodes and services. coordd's servers appear as instances of the service `consul`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ from coordd.messages.query import (
     CatalogEntry,
     Checks,
     Health,
+    HealthEntry,
     ListChecks,
     ListNodes,
     ListServices,
@@ -46,6 +47,7 @@ from coordd_agent.consul.services.selection import (
     NODE_META,
     TAG,
     by_id,
+    cached_response,
     has_meta,
     has_tags,
     in_order,
@@ -54,6 +56,7 @@ from coordd_agent.consul.services.selection import (
     unless_peer,
 )
 from coordd_agent.consul.services.server_service import entries, server_of
+from coordd_agent.httpserver import slices
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import TEXT
 
@@ -154,22 +157,50 @@ async def _services_that_fit(request: Request, wanted: dict[str, str]) -> Answer
     keep = await filtering.of_request("catalog service", request)
     await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
     listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
-    names = [name for name, _ in request_types.expect(listed.value, ServiceNames).services]
-    by_name = await instances_of(request.cluster, unless_peer(request, names), secondary=True)
-    by_name.setdefault(SERVERS, tuple(unless_peer(request, await entries(request, SERVERS))))
-    instances = (
-        documents.catalog_service(entry.node, entry.service, request.agent.datacenter)
-        for name, entries in sorted(by_name.items())
-        for entry in entries
-        if entry.service.service.name == name and has_meta(entry.node.meta, wanted)
-    )
-    tags: dict[str, set[str]] = {}
-    for instance in await request.cluster.budget.in_thread(lambda: keep(instances), request.token):
-        tags.setdefault(instance["ServiceName"], set()).update(instance["ServiceTags"])
-    shown: Json = {name: sorted(service_tags) for name, service_tags in tags.items()}
-    return Answer(
-        shown, headers=query_meta_headers(listed, read_options(request.parameters).consistency, request.token)
-    )
+    services = request_types.expect(listed.value, ServiceNames).services
+    servers = tuple(unless_peer(request, await entries(request, SERVERS)))
+
+    async def build() -> bytes:
+        by_name = {SERVERS: servers} | await _candidates(request, unless_peer(request, services))
+        instances = (
+            documents.catalog_service(entry.node, entry.service, request.agent.datacenter)
+            for name, entries in sorted(by_name.items())
+            for entry in entries
+            if entry.service.service.name == name and has_meta(entry.node.meta, wanted)
+        )
+        tags: dict[str, set[str]] = {}
+        for instance in await request.cluster.budget.in_thread(lambda: keep(instances), request.token):
+            tags.setdefault(instance["ServiceName"], set()).update(instance["ServiceTags"])
+        shown = {name: sorted(service_tags) for name, service_tags in tags.items()}
+        return slices.encode(shown, pretty=request.has("pretty"))
+
+    body = await cached_response(request, (listed.index, listed.filtered, listed.value, servers), build)
+    return Answer(body, headers=query_meta_headers(listed, read_options(request.parameters).consistency, request.token))
+
+
+async def _candidates(
+    request: Request, services: Iterable[tuple[str, tuple[str, ...]]]
+) -> dict[str, tuple[HealthEntry, ...]]:
+    """Return the instances of these services that may match `filter=`, by name. They may lack their checks."""
+    caller, required = request.cluster, await filtering.required(request)
+    tags_by_name = dict(services)
+    registered = tags_by_name.keys() & {SERVERS}  # such a service replaces the servers, even if it does not match
+    names = tags_by_name.keys() & {name} if (name := required.value("ServiceName")) else set(tags_by_name)
+    if caller.cache is None:  # in an outage, views differ from the list, and no further view can be loaded
+        tags = required.members("ServiceTags")
+        names = {name for name in names if tags.issubset(tags_by_name[name])}
+        if names and (node := required.value("Node")):
+            nodes = (await caller.find(NodeCatalog(node, brief_checks=True), Catalog)).entries
+            if all(entry.node.node == node for entry in nodes):  # old nodes can differ only in case
+                by_name: dict[str, tuple[HealthEntry, ...]] = {}
+                for entry in nodes:
+                    for info in entry.services:
+                        by_name.setdefault(info.service.name, ())
+                        by_name[info.service.name] += (HealthEntry(entry.node, info, ()),)
+                return dict.fromkeys(registered, ()) | by_name
+        if names and (meta := required.entries("NodeMeta")):
+            names &= dict((await caller.find(ListServices(tuple(meta.items())), ServiceNames)).services).keys()
+    return dict.fromkeys(registered, ()) | await instances_of(caller, sorted(names))
 
 
 async def _instances(request: Request, *, mesh: bool = False) -> Read[list[CatalogService]]:

@@ -12,6 +12,7 @@ from coordd.services.server_instances import SERVERS, is_status_check, look_up, 
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.cluster_client import suppress_transient
+from coordd_agent.consul import filtering
 from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Json, Read, Request
 from coordd_agent.consul.schemas import Check
@@ -39,12 +40,27 @@ async def read_checks(
     While all servers pass, a plain request takes one read. Any other request reads the statuses
     separately.
     """
+    query = await _narrowed(request, query)
     query = msgspec.structs.replace(query, servers=_may_list_servers(query))
     statuses = {server.status for server in request.agent.servers}
     if query.servers and request.cluster.is_plain and statuses == {"passing"}:
         return Read(query, lambda result: show(result.checks), filter="check", is_partial=_may_lack_servers)
     of_servers = await failing_checks(request, query)
     return Read(query, lambda result: show((*result.checks, *of_servers)), filter="check")
+
+
+async def _narrowed(request: Request, query: ListChecks) -> ListChecks:
+    """Add the equalities of `filter=` to a query. With `cached`, all filters share one view instead."""
+    if request.cluster.cache is not None or not (required := await filtering.required(request)).conditions:
+        return query
+    check_id = required.value("CheckID")
+    return msgspec.structs.replace(
+        query,
+        node=query.node or required.value("Node"),
+        service=query.service or required.value("ServiceName"),
+        status=query.status or required.value("Status"),
+        ids=(check_id,) if check_id else (),
+    )
 
 
 def covers_all_inputs(caller: Caller, query: Query, value: object) -> bool:

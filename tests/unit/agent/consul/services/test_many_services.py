@@ -1,0 +1,217 @@
+"""What `http_sd` and reads with `filter=` request from the servers, and that their shortcuts change no result."""
+
+from collections.abc import Iterable
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from coordd.messages.client import ReadResult
+from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.query import Catalog, Checks, Health, Nodes, Query, ServiceHealth, ServiceNames
+from coordd_agent.views.shared_reads import SharedReads
+from tests.unit.agent.consul.served import AclApi, ConsulApi
+from tests.unit.agent.support.cases import for_each
+
+HTTP_SD = "/v1/coordd/http_sd"
+WITH_PORT = "/v1/catalog/services?filter=ServicePort==80"
+NODES, SERVICES_PER_NODE = 4, 25
+NODE_ID = "aaaaaaaa-0000-0000-0000-00000000000"
+RULES = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\nservice "s0-1" { policy = "deny" }'
+
+
+class Traffic:
+    """Records the agent's reads."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.queries: list[Query] = []
+        self.rows = 0
+        """The instances, checks and nodes in the results."""
+        end = SharedReads._end
+
+        def record(reads: SharedReads, read: Any, result: Any) -> None:
+            self.queries.append(read.kind.key.query)
+            self.rows += _rows(result.value) if isinstance(result, ReadResult) else 0
+            end(reads, read, result)
+
+        monkeypatch.setattr(SharedReads, "_end", record)
+
+
+def _rows(value: object) -> int:
+    match value:
+        case Health(entries=rows) | Checks(checks=rows) | Nodes(nodes=rows):
+            return len(rows)
+        case Catalog():
+            return sum(len(entry.services) for entry in value.entries)
+        case ServiceNames():
+            return sum(map(_rows, value.health or ()))
+    return 0
+
+
+async def register(
+    consul: ConsulApi, node: int, services: Iterable[ServiceDefinition], checks: Iterable[CheckDefinition] = ()
+) -> None:
+    identity = f"n{node}", f"10.1.0.{node}", f"{NODE_ID}{node}", {"rack": f"r{node}"}
+    await consul.cluster.apply(Register(*identity, services=tuple(services), checks=tuple(checks)))
+
+
+async def register_fleet(consul: ConsulApi) -> None:
+    """Register services such as `s2-7` on node `n2`. Each has its name as a tag, and only `s0-0` is critical."""
+    for node in range(NODES):
+        names = [f"s{node}-{number}" for number in range(SERVICES_PER_NODE)]
+        await register(
+            consul,
+            node,
+            (ServiceDefinition(name, name, (f"Tag-{name}",), port=80) for name in names),
+            (CheckDefinition(f"c-{name}", name, "critical" if name == "s0-0" else "passing", name) for name in names),
+        )
+
+
+async def token_with(api: AclApi, rules: str) -> str:
+    policy = await api.create("/v1/acl/policy", Name="p", Rules=rules)
+    return str((await api.create("/v1/acl/token", Policies=[{"ID": policy["ID"]}]))["SecretID"])
+
+
+@pytest.mark.parametrize("target", [HTTP_SD, WITH_PORT])
+async def test_many_services_take_few_reads(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str) -> None:
+    await register_fleet(consul)
+    traffic = Traffic(monkeypatch)
+    assert len((await consul.get(target)).json) == NODES * SERVICES_PER_NODE
+    assert len(traffic.queries) < 20
+
+
+async def test_large_service_is_paginated_and_batches_are_bounded(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd_agent.consul.services.selection._BATCH_INSTANCES", 30)
+    await register_fleet(consul)
+    await register(consul, 0, (ServiceDefinition(f"web{number}", "web", port=80) for number in range(31)))
+    traffic = Traffic(monkeypatch)
+    assert len((await consul.get(HTTP_SD)).json) == NODES * SERVICES_PER_NODE + 31
+    assert [len(names) for query in traffic.queries if (names := getattr(query, "health_of", ()))] == [30, 30, 30, 10]
+    assert ServiceHealth("web") in traffic.queries
+
+
+@pytest.mark.parametrize("target", [HTTP_SD, WITH_PORT])
+async def test_batch_above_the_frame_limit_is_read_service_by_service(consul: ConsulApi, target: str) -> None:
+    """Each instance repeats the 400 kB of its node's checks."""
+    await register_fleet(consul)
+    await register(consul, 1, (), (CheckDefinition(f"c{at}", "c", "passing", output="x" * 4000) for at in range(100)))
+    assert len((await consul.get(target)).json) == NODES * SERVICES_PER_NODE
+
+
+@for_each(("query", "count"), [("tag=nosuch", 0), ("tag=tag-S1-1", 1), ("node-meta=rack:r2", SERVICES_PER_NODE)])
+async def test_http_sd_reads_only_services_that_can_match(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, query: str, count: int
+) -> None:
+    await register_fleet(consul)
+    traffic = Traffic(monkeypatch)
+    assert len((await consul.get(f"{HTTP_SD}?{query}")).json) == count
+    assert traffic.rows <= count + 1  # the failing check
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+@pytest.mark.parametrize("target", [f"{HTTP_SD}?", f"{WITH_PORT}&"])
+async def test_repeated_request_reads_no_instances(
+    acl_api: AclApi, monkeypatch: pytest.MonkeyPatch, target: str, is_restricted: bool
+) -> None:
+    await register_fleet(acl_api)
+    target += f"token={await token_with(acl_api, RULES) if is_restricted else acl_api.root}"
+    first = await acl_api.get(target)
+    assert len(first.json) == NODES * SERVICES_PER_NODE - is_restricted
+    await acl_api.as_root("PUT", "/v1/kv/unrelated")
+    traffic = Traffic(monkeypatch)
+    assert await acl_api.get(target) == first
+    assert traffic.rows < 5
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+async def test_repeated_request_shows_each_change(acl_api: AclApi, is_restricted: bool) -> None:
+    """A `stale` read is never answered from the cache, so it gives the expected response."""
+    await register_fleet(acl_api)
+    token = await token_with(acl_api, RULES) if is_restricted else acl_api.root
+    in_rack = "/v1/catalog/services?filter=" + quote("ServicePort == 80 and NodeMeta.rack != none")
+    before: list[bytes] = []
+    swapped = CheckDefinition("c-s0-0", "c", "passing", "s0-0"), CheckDefinition("c-s0-2", "c", "critical", "s0-2")
+    node = "n0", "10.1.0.0", f"{NODE_ID}0"
+    for change in (
+        Register(*node, {"rack": "r0"}),
+        Register(*node, {"rack": "r0"}, checks=swapped),
+        Register(*node, {"rack": "r0"}, checks=(CheckDefinition("of-node", "c", "warning"),)),
+        Register(*node, {"rack": "r0"}, services=(ServiceDefinition("s0-3", "s0-3", ("Tag-s0-3",), port=81),)),
+        Register(*node, {"rack": "none"}),
+    ):
+        await acl_api.cluster.apply(change)
+        targets = f"{HTTP_SD}?token={token}", f"{in_rack}&token={token}"
+        bodies = [(await acl_api.get(target)).body for target in targets]
+        assert bodies == [(await acl_api.get(f"{target}&stale")).body for target in targets] != before
+        before = bodies
+
+
+@pytest.mark.parametrize("target", [f"{HTTP_SD}?", f"{WITH_PORT}&"])
+async def test_cached_response_follows_the_token_and_its_permissions(acl_api: AclApi, target: str) -> None:
+    await register_fleet(acl_api)
+    token = await token_with(acl_api, RULES)
+    counts = [len((await acl_api.get(f"{target}token={secret}")).json) for secret in (acl_api.root, token, "")]
+    assert counts == [100, 99, 0]
+    policy = (await acl_api.as_root("GET", "/v1/acl/policy/name/p")).json["ID"]
+    await acl_api.create(f"/v1/acl/policy/{policy}", Name="p", Rules=RULES + '\nnode "n3" { policy = "deny" }')
+    response = await acl_api.get(f"{target}token={token}")
+    assert (len(response.json), response.headers["x-consul-results-filtered-by-acls"]) == (74, "true")
+
+
+NARROW = [
+    ("catalog/services", 'ServiceName == "s1-1"', 1),
+    ("catalog/services", "ServiceName == `S1-1`", 0),
+    ("catalog/services", '"Tag-s1-1" in ServiceTags and ServicePort == 80', 1),
+    ("catalog/services", "NodeMeta.rack == r2", 25),
+    ("catalog/services", "Node == n2 and (ServicePort == 80 or ServicePort == 1)", 25),
+    ("catalog/services", "Node == nosuch", 0),
+    ("catalog/services", "Node == n2 and Node == n3", 0),
+    ("health/state/any", 'ServiceName == "s1-1"', 1),
+    ("health/state/any", 'ServiceName == "s0-1"', 1),
+    ("health/state/any", "Status == critical", 1),
+    ("health/state/any", "Status == odd", 0),
+    ("health/state/any", 'CheckID == "c-s2-2"', 1),
+    ("health/state/any", 'Node == n1 and (Status == passing and Name matches "-2")', 6),
+    ("health/state/any", "Node == N1", 0),
+    ("health/state/critical", "Status == passing", 0),
+    ("health/checks/s1-1", 'ServiceName == "s1-2"', 0),
+]
+WIDE = [
+    ("catalog/services", 'ServiceName == "s1-1" or Node == n2', 26),
+    ("catalog/services", 'not ServiceName == "s1-1" and ServicePort == 80', 99),
+    ("catalog/services", '"Tag-s1-1" not in ServiceTags and ServicePort == 80', 99),
+    ("catalog/services", '"s1-1" in ServiceName', 11),
+    ("catalog/services", "ServiceName == consul", 1),
+    ("health/state/any", "Status != passing", 1),
+    ("health/state/any", "not (Node == n1 and Status == passing)", 76),
+    ("health/state/any", 'ServiceName == ""', 1),
+    ("health/state/any", r'Node == "\ud800"', 0),
+    ("health/state/any", r'Node == "n1\x00"', 0),
+]
+
+
+def filtered(path: str, expression: str, token: str) -> str:
+    return f"/v1/{path}?filter={quote(expression)}&token={token}"
+
+
+async def test_filter_with_an_equality_reads_few_rows(acl_api: AclApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    await register_fleet(acl_api)
+    traffic = Traffic(monkeypatch)
+    for path, expression, _ in NARROW:
+        traffic.rows = 0
+        assert (await acl_api.get(filtered(path, expression, acl_api.root))).status == 200
+        assert traffic.rows <= SERVICES_PER_NODE + 2, expression
+
+
+@pytest.mark.parametrize("mode", ["", "&cached", "&index=1", "&node-meta=rack:r1", "&peer=other"])
+async def test_narrowed_read_has_the_result_of_the_whole_filter(acl_api: AclApi, mode: str) -> None:
+    await register_fleet(acl_api)
+    restricted = await token_with(acl_api, RULES)
+    for path, expression, count in NARROW + WIDE:
+        for token in (restricted, acl_api.root):
+            response = await acl_api.get(filtered(path, expression, token) + mode)
+            whole = await acl_api.get(filtered(path, f"not (not ({expression}))", token) + mode)
+            assert (response.status, response.json) == (200, whole.json), expression
+        assert mode or len(response.json) == count, expression
