@@ -24,7 +24,7 @@ _TIMEOUT_S = 600.0
 """The demo takes minutes on a busy machine."""
 
 
-class _Command(NamedTuple):
+class Command(NamedTuple):
     arguments: str
     output: str = ""
     """A string that the command must print."""
@@ -36,27 +36,27 @@ class _Tool(NamedTuple):
     variables: Mapping[str, str]
     """The variables that direct it to its store."""
     put: str
-    commands: tuple[_Command, ...]
+    commands: tuple[Command, ...]
     """One for each of `_NAMES`."""
 
 
 _COORDCTL = (
-    _Command("kv get a", _VALUE),
-    _Command("lock x -- true"),
-    _Command("--help", "lock"),
-    _Command("", "lock", {"_COORDCTL_COMPLETE": "bash_complete", "COMP_WORDS": "coordctl ", "COMP_CWORD": "1"}),
+    Command("kv get a", _VALUE),
+    Command("lock x -- true"),
+    Command("--help", "lock"),
+    Command("", "lock", {"_COORDCTL_COMPLETE": "bash_complete", "COMP_WORDS": "coordctl ", "COMP_CWORD": "1"}),
 )
 _ETCDCTL = (
-    _Command("get a", _VALUE),
-    _Command("lock x -- true"),
-    _Command("--help", "lock"),
-    _Command("__complete ", "lock"),
+    Command("get a", _VALUE),
+    Command("lock x -- true"),
+    Command("--help", "lock"),
+    Command("__complete ", "lock"),
 )
 _CONSUL = (
-    _Command("kv get a", _VALUE),
-    _Command("lock x true"),
-    _Command("--help", "lock"),
-    _Command("", "lock", {"COMP_LINE": "consul "}),
+    Command("kv get a", _VALUE),
+    Command("lock x true"),
+    Command("--help", "lock"),
+    Command("", "lock", {"COMP_LINE": "consul "}),
 )
 
 
@@ -80,7 +80,7 @@ def _children_cpu_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def _run(name: str, program: Path, command: _Command, variables: Mapping[str, str], home: str) -> Sample:
+def run_command(name: str, program: Path, command: Command, variables: Mapping[str, str], home: str) -> Sample:
     """Run a command once. Its CPU time includes the processes that it has waited for."""
     # Inherited variables could direct a command to a proxy or to another cluster.
     environment = {
@@ -105,9 +105,9 @@ def _run(name: str, program: Path, command: _Command, variables: Mapping[str, st
 @contextmanager
 def commands(store: Store, settings: Settings) -> Iterator[Round]:
     with _tool(store) as tool, tempfile.TemporaryDirectory() as home:
-        _run("put", tool.program, _Command(f"{tool.put} a {_VALUE}"), tool.variables, home)
+        run_command("put", tool.program, Command(f"{tool.put} a {_VALUE}"), tool.variables, home)
         runs = [
-            partial(_run, name, tool.program, command, tool.variables, home)
+            partial(run_command, name, tool.program, command, tool.variables, home)
             for name, command in zip(_NAMES, tool.commands, strict=True)
         ]
 
@@ -122,4 +122,4 @@ def commands(store: Store, settings: Settings) -> Iterator[Round]:
 def demo(store: Store, settings: Settings) -> Iterator[Round]:
     assert isinstance(store, Installation)
     with tempfile.TemporaryDirectory() as home:
-        yield partial(_run, "`coordctl demo`", store.bin / "coordctl", _Command("demo"), {}, home)
+        yield partial(run_command, "`coordctl demo`", store.bin / "coordctl", Command("demo"), {}, home)

@@ -21,12 +21,15 @@ class Settings(NamedTuple):
     rounds: int
     seconds: float
     scale: float
+    seed: int
 
 
 class Case(NamedTuple):
     start: Callable[[Store, Settings], AbstractContextManager[Round]]
     """Deploys a store and warms it up."""
     peers: tuple[Peer, ...] = ()
+    rounds: int = 7
+    is_default: bool = True
 
 
 def repeat(measure: Round, seconds: float) -> Sample:
