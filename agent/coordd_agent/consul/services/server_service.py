@@ -59,7 +59,7 @@ async def _narrowed(request: Request, query: ListChecks) -> ListChecks:
         node=query.node or required.value("Node"),
         service=query.service or required.value("ServiceName"),
         status=query.status or required.value("Status"),
-        ids=(check_id,) if check_id else (),
+        ids=(check_id,) if check_id else query.ids,
     )
 
 
