@@ -20,6 +20,7 @@ same round, so below 1 coordd is faster; the table has the median and the range 
 """
 
 import argparse
+import math
 import random
 import sys
 from collections.abc import Mapping
@@ -77,9 +78,14 @@ def main() -> None:
     stores |= {peer: peer for peer in options.peers}
     print(f"seed {options.seed}", file=sys.stderr)
     print(header(list(stores)))
+    has_failed = False
     for name in options.cases or [name for name, case in CASES.items() if case.is_default]:
         settings = Settings(options.rounds or CASES[name].rounds, options.seconds, options.scale, options.seed)
-        print(*rows(list(stores), _measure(CASES[name], stores, settings)), sep="\n", flush=True)
+        samples = _measure(CASES[name], stores, settings)
+        print(*rows(list(stores), samples), sep="\n", flush=True)
+        has_failed |= any(math.inf in sample.values() for sample in samples["coordd"])
+    if has_failed:
+        sys.exit("some of coordd's requests failed")
 
 
 if __name__ == "__main__":

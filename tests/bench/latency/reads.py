@@ -2,13 +2,17 @@
 
 A row is the sum over one server, its agent, and the command if there is one. Consul is a single process. Each read is
 the first after a change, unless its row says "repeated". The data and the targets of each round follow from the seed,
-so all stores get the same requests. The size of each result is checked.
+so all stores get the same requests. The size of each result is checked. A request that gets an HTTP error, as when
+it exceeds the agent's deadline on a busy machine, costs `inf`.
 """
 
 import json
+import math
 import random
+import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
@@ -104,7 +108,12 @@ def _cpu_ms(store: _Store, run: Callable[[], float]) -> float:
         if used() - before < _IDLE_S * _IDLE_SHARE:
             break
     before = used()
-    return run() + (used() - before) * 1000
+    try:
+        return run() + (used() - before) * 1000
+    except urllib.error.HTTPError as error:
+        with error:
+            print(f"{store.program}: {error.url} returned {error.code}: {error.read().decode()}", file=sys.stderr)
+        return math.inf
 
 
 def _counted(name: str, read: Callable[[], Sized], expected: int, own: int = 0) -> _Read:
