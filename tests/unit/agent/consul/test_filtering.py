@@ -191,5 +191,5 @@ async def test_slow_filter_runs_in_a_thread(consul: ConsulApi, path: str, monkey
     assert threads
     assert threading.get_ident() not in threads
     monkeypatch.setattr(filtering, "thread_time_without_gc", itertools.count(0, 2).__next__)
-    response = await consul.get(f"{path}?filter={expression}")
+    response = await consul.get(f"{path}?filter={expression}+")  # not the cached response
     assert (response.status, "takes too long" in response.text) == (400, True)
