@@ -6,7 +6,7 @@ from functools import partial
 from coordd.messages.durations import moment
 from coordd.messages.query import CheckInfo, Checks, Health, HealthEntry, ListChecks, ListNodes, Nodes, ServiceHealth
 from coordd_agent.catalog.locality import distance
-from coordd_agent.consul import schemas
+from coordd_agent.consul import filtering, schemas
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.consul.schemas import Check
 from coordd_agent.consul.services import documents
@@ -78,8 +78,10 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
 
     near = bool(request.first("near"))
     query = ServiceHealth(service, mesh)
+    if not servers:  # the servers are shown only if nothing is registered
+        query = with_hints(request, query, await filtering.required(request))
     return Read(
-        query if servers else with_hints(request, query),  # the servers are shown only if nothing is registered
+        query,
         _if_passing(request, show),
         filter="health entry",
         streamed=not near,
