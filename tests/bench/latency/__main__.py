@@ -4,21 +4,13 @@
     python -m tests.bench.latency commands --against ../older-checkout/.venv/bin --peers
     python -m tests.bench.latency reads reads-large --against ../older-checkout/.venv/bin
 
-<<<<<<< HEAD
-commands  `kv get`, `lock x -- true`, `--help` and Tab after the program's name, beside etcdctl and consul
-handover  from the release of a lock until its waiter has it
-watch     200 puts a second, and then 50, reach 64 watchers of etcd's API
-list      the first page of 30,000 values of 4 kB at one server, in a first list and in a later one
-demo      `coordctl demo`; it runs only if it is named
-=======
 commands     `kv get`, `lock x -- true`, `--help` and Tab after the program's name, beside etcdctl and consul
 handover     from the release of a lock until its waiter has it
-watch        200 puts a second reach 64 watchers of etcd's API
+watch        200 puts a second, and then 50, reach 64 watchers of etcd's API
 list         the first page of 30,000 values of 4 kB at one server, in a first list and in a later one
 reads        the CPU time of everyday reads and commands, with 300 nodes and 10,000 keys at one server
 reads-large  the same with 3,000 nodes and 100,000 keys
 demo         `coordctl demo`
->>>>>>> wt-reads
 
 The last three cases run only if they are named.
 
