@@ -144,6 +144,8 @@ class HeartbeatResponse(Message, frozen=True, tag="hr"):
     """Whether the follower's link has recently cost it the leadership (rule 114)."""
     room: int | None = None
     """The disk space in bytes that the follower has for applying one entry; None if not reported."""
+    volume: int = 0
+    """The size in bytes of the follower's volume; 0 if not reported."""
 
 
 class InstallSnapshot(Message, frozen=True, tag="is"):

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -34,6 +35,7 @@ from coordd.server.settings import ClientSettings
 from coordd.state.access import invalidation
 from coordd.state.file import meter
 from coordd.state.keys import expiry as due_keys
+from coordd.state.keys import retention
 from coordd.state.limits import Limits
 from coordd.state.machine import StateView
 from coordd.state.services.catalog import MAX_PARTS
@@ -57,6 +59,7 @@ LOWERED = {
     expiry: {"_MAX_AT_ONCE": 4, "_MAX_NODES_AT_ONCE": 4},
     key_expiry: {"_MAX_KEYS": 4},
     due_keys: {"_MAX_COUNTED": 4},
+    retention: {"_MAX_SCANNED": 4, "_DROPPED_AT_ONCE": 4},
     invalidation: {"_MAX_TOKENS": 4},
     deletion_space: {"_MAX_INLINE_KEYS": 4},
 }
@@ -249,6 +252,15 @@ def expire_tokens(leader: Leader) -> None:
     leader.wait(1e9 - leader.wall + 1, until=lambda: leader.count("tokens") <= remaining)
 
 
+def drop_old_events_on_a_full_disk(leader: Leader) -> None:
+    leader.add(*(c.KvPut(f"old/{i}", b"") for i in range(leader.size)))
+    for i in range(4):  # a history below 1 MiB gets no cleanup
+        leader.add(c.KvPut("old", bytes(400_000 + i)))
+    before = leader.count("key_events")
+    with patch.object(leader.node, "lacks_space", return_value=True):
+        leader.wait(400, until=lambda: leader.count("key_events") < before)
+
+
 DUTIES = (
     begin_a_term,
     idle,
@@ -261,6 +273,7 @@ DUTIES = (
     fail_nodes_and_expire_clients,
     reap_nodes,
     expire_tokens,
+    drop_old_events_on_a_full_disk,
 )
 """In the order in which they become due."""
 

@@ -96,7 +96,7 @@ def room_to_apply(reserve: Reserve, machine: StateView) -> Room:
 
 
 class RoomReports:
-    """Exchanges each server's `Room.now` in heartbeat responses.
+    """Exchanges each server's `Room.now` and the size of its volume in heartbeat responses.
 
     Even equal volumes differ in free space, because each server compacts its log at its own time.
     A full leader transfers leadership, so the leader tends to be the server with the most space.
@@ -107,16 +107,25 @@ class RoomReports:
         self._clock = clock
         self._reported: dict[ServerId, int] = {}
         self.own: int | None = None
+        self._volumes: dict[ServerId, int] = {}
+        self.own_volume = 0
 
     def stamped(self, message: HeartbeatResponse) -> HeartbeatResponse:
-        return msgspec.structs.replace(message, room=self.own)
+        return msgspec.structs.replace(message, room=self.own, volume=self.own_volume)
 
     def record(self, message: RaftMessage) -> None:
         if isinstance(message, HeartbeatResponse):
             self._reported[message.sender] = sys.maxsize if message.room is None else message.room
+            self._volumes[message.sender] = message.volume
 
     def keep_only(self, members: Container[ServerId]) -> None:
         self._reported = {server: room for server, room in self._reported.items() if server in members}
+        self._volumes = {server: volume for server, volume in self._volumes.items() if server in members}
+
+    def smallest_volume(self) -> int:
+        """Return the smallest known size of a voter's volume in bytes, or 0 if none is known."""
+        reported = (self._volumes.get(server, 0) for voters in self._replica.voter_sets for server in voters)
+        return min(filter(None, (self.own_volume, *reported)), default=0)
 
     def of_quorum(self) -> int:
         """Return the room of the followers that this leader needs for a quorum. A follower without a

@@ -50,6 +50,7 @@ from coordd.server.consensus.long_entry import LongEntry
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
 from coordd.server.deps import AppliedBatch, Deps
+from coordd.server.runtime.autosize import volume_bytes
 from coordd.server.runtime.metrics import SLOW_WRITE_S
 from coordd.server.runtime.query_runner import QueryRunner
 from coordd.server.runtime.time_slices import begin_slice, until
@@ -440,6 +441,7 @@ class Node(Role):
         self.observed.disk_lacks_bytes = self.reserve.lacks if self.disk_full else 0
         if self.has_state:
             self.rooms.own = room_to_apply(self.reserve, self.machine).now
+            self.rooms.own_volume = volume_bytes(self.machine.path.parent)
 
     # --- compaction ---------------------------------------------------------------------------------------------------
 

@@ -292,6 +292,7 @@ class ClientHandler:
         self._renewals.expire(now)
         waiting_since = min(self.inbox.urgent_since, self._renewals.waiting_since)
         self._run_duty(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
+        self._run_duty(self.writes.trim_history, now)
         self._run_duty(self.coordinator.tick, now)
         self.barrier.intents.expire(now)
         self.writes.key_cache.tick(now)

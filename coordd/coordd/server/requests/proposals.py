@@ -119,8 +119,10 @@ class Proposals:
         except BusyError as error:
             self._replies.send_to(waiter, error_body(error))
 
-    def add_own(self, entry: bytes, refused: Callable[[], None]) -> None:
+    def add_own(self, entry: bytes, refused: Callable[[], None], *, mark: Mark = None) -> None:
         """Add one of the server's own entries. `refused` is called if the Raft core rejects it."""
+        if mark is not None:
+            self._batch_marks.add(mark)
         self.batch.append(entry)
         self._concerned.append(refused)
 

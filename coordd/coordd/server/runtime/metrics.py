@@ -155,6 +155,7 @@ _LEVELS = {
     "clock is wrong": "error",
     "damaged state deleted": "warning",
     "expiry postponed": "warning",
+    "watch history adjusted": "warning",
     "disk is slow": "warning",
     "voters removed": "warning",
     "lost contact with the quorum": "warning",

@@ -6,12 +6,17 @@ the history exceeds `keep_bytes`. Adding events drops old ones.
 From feature level 13 on:
 
 - Deletions of the current and the previous minute raise the size limit by their own size, so that
-  watchers can read them. That does not enlarge the state, which held those bytes before. The extra
-  size is at most `Limits.deleted_bytes`, or the size of one larger deletion.
+  watchers can read them. The extra size is at most `Limits.deleted_bytes`, or the size of one larger
+  deletion. It enlarges the state if new keys replace the deleted ones.
 - The leader's entries drop excess and compacted events too, so that an idle cluster releases their
   space. It keeps its other events, however old they are.
 - Dropped deletions are summarized in `deleted_ranges.py`.
+
+On a small or full volume, the leader drops more (`server/leader/history_space.py`).
 """
+
+import math
+from typing import NamedTuple
 
 from coordd.messages import levels
 from coordd.state.keys import deleted_ranges
@@ -30,6 +35,14 @@ _LOOK_EVERY, _DROPPED_AT_ONCE, _DROPPED_BYTES = 256, 512, 4 << 20
 _MINUTE_NS = 60 * 10**9
 _OVERDUE_NS = 10 * 10**9
 """How long the leader waits for writes to drop an expired event."""
+_MAX_SCANNED = 8 * _DROPPED_AT_ONCE
+
+
+class OldestEvents(NamedTuple):
+    revision: Index
+    """The revision of the last of these events, or 0 if there are none."""
+    cleanups: int
+    """About how many calls of `clean_up` drop them."""
 
 
 def after_adding(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
@@ -71,6 +84,29 @@ def clean_up(rows: Rows) -> None:
         rows.key_history.put(_drop_old(rows, rows.key_history.need(KEYS)))
 
 
+def oldest_events(rows: Rows, before: int, max_bytes: int) -> OldestEvents:
+    """Return a bounded number of the oldest events, up to the one that reaches `max_bytes`.
+
+    Each was added at least `_OVERDUE_NS` before the time `before`. So if `before` is `keep_ms` ago,
+    `clean_up` is due for these events once they are compacted.
+    """
+    sql = "SELECT revision, time, length(key) + length(value) FROM key_events ORDER BY revision, place LIMIT ?"
+    before -= _OVERDUE_NS
+    if not any(time <= before for _, time, _ in rows.look(sql, (1,))):
+        return OldestEvents(0, 0)
+    last = count = size = 0
+    for revision, time, length in rows.look(sql, (_MAX_SCANNED,)):
+        if time > before or size >= max_bytes:
+            break
+        last, count, size = revision, count + 1, size + EVENT_BYTES + length
+    return OldestEvents(last, math.ceil(max(count / _DROPPED_AT_ONCE, min(size, max_bytes) / _DROPPED_BYTES)))
+
+
+def with_margin(keep_bytes: int) -> int:
+    """Return the size that the history may reach without deletions. The margin makes cleanups less frequent."""
+    return keep_bytes + keep_bytes // 8
+
+
 def _current(rows: Rows, at: KeyHistoryRow) -> KeyRetentionRow:
     """Return the row of `key_retention`, advanced to the current minute."""
     minute = rows.now // _MINUTE_NS
@@ -87,8 +123,7 @@ def _allowance(rows: Rows, at: KeyHistoryRow) -> int:
 
 
 def _excess(at: KeyHistoryRow) -> int:
-    """Return the bytes above `keep_bytes` and its margin, which makes cleanups less frequent."""
-    return at.bytes - at.keep_bytes - at.keep_bytes // 8
+    return at.bytes - with_margin(at.keep_bytes)
 
 
 def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:

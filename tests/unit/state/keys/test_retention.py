@@ -312,3 +312,16 @@ def test_replay_equals_the_full_history_or_is_cancelled(seed: int) -> None:
             assert events in (expected, None)
             rebuilt += bool(events and events[0].revision < history(state).begins)
     assert rebuilt
+
+
+def test_oldest_events_end_at_the_size_or_the_time() -> None:
+    state = with_history()
+    assert state.machine.oldest_events(state.time + MINUTE, MIB) == (0, 0)
+    put(state, ["a", "b"])
+    second, added_at = state.index, state.time
+    state.time += SECOND
+    put(state, ["c"])
+    assert state.machine.oldest_events(added_at + 9 * SECOND, MIB) == (0, 0)
+    assert state.machine.oldest_events(added_at + 10 * SECOND, 1) == (second - 1, 1)
+    assert state.machine.oldest_events(added_at + 10 * SECOND, MIB) == (second, 1)
+    assert state.machine.oldest_events(added_at + 11 * SECOND, MIB) == (second + 1, 1)

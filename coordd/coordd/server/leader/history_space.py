@@ -1,0 +1,96 @@
+"""Keeps the watch history from filling a small volume. No I/O.
+
+The state machine can't know the volumes, so the leader enforces these rules with ordinary commands.
+`volume` is the size of the smallest voter's volume in bytes, or 0 if no size is known.
+
+- `keep_bytes` may be a third of the volume. A larger default is lowered, and any other size is refused.
+- With its allowance for deletions (`state/keys/retention.py`), the history may take 3/8 of the volume.
+  While space is short, a volume that is too small for the whole allowance gives none.
+- While space is short, events older than `keep_ms` are dropped. Otherwise only new events drop them,
+  and a full disk refuses those.
+
+No command drops recent events, so the leader trims the allowance with consecutive entries:
+
+    SetHistory(keep_ms=TRIM_KEEP_MS), CompactHistory(revision), ExpireClients(), SetHistory(keep_ms=300_000)
+
+Each `ExpireClients` runs one cleanup, if the oldest event is at least 11 s old. If a leader fails and
+only the first entries survive, the next leader finds `TRIM_KEEP_MS`, and sets the default age.
+"""
+
+import sys
+
+from msgspec.structs import replace
+
+from coordd.errors import InvalidError
+from coordd.messages.command import Command, ExpireClients
+from coordd.messages.keyspace import CompactHistory, SetHistory
+from coordd.server.settings import MIB
+from coordd.state.keys import retention
+from coordd.state.keys.schema import KeyHistoryRow
+from coordd.state.machine import StateView
+from coordd.types import Term
+
+TRIM_KEEP_MS = 1_009
+"""The age that a trim spares. The value is one that no operator would choose."""
+_DEFAULT = SetHistory()
+_MAX_KEEP_SHARE, _DEFAULT_KEEP_SHARE = 3, 4
+
+
+def fitted(command: SetHistory, volume: int, state: StateView) -> SetHistory:
+    """Return the command, with a smaller size if the default does not fit. Raises: InvalidError if
+    the command changes the size to any other that does not fit."""
+    if not command.enabled or _fits(command.keep_bytes, volume):
+        return command
+    if command.keep_bytes == _DEFAULT.keep_bytes:
+        return replace(command, keep_bytes=_lowered_default(volume))
+    history = state.watch_history
+    if history is not None and (command.first_use or command.keep_bytes == history.keep_bytes):
+        return command
+    raise InvalidError(
+        f"a watch history of {command.keep_bytes / MIB:.0f} MiB does not fit on a server's volume of"
+        f" {volume / MIB:.0f} MiB: keep at most {volume // _MAX_KEEP_SHARE // MIB} MiB, or enlarge the volume"
+    )
+
+
+def due_commands(state: StateView, volume: int, term: Term, time: int, *, is_short: bool) -> list[Command]:
+    """Return the commands to propose in one batch at this replicated time. No change of the history's
+    settings may be in flight, because these commands would undo it."""
+    history = state.watch_history
+    if history is None:
+        return []
+    settings = SetHistory(True, history.keep_ms, history.keep_bytes)
+    if history.keep_ms == TRIM_KEEP_MS:
+        return [replace(settings, keep_ms=_DEFAULT.keep_ms)]
+    if history.keep_bytes == _DEFAULT.keep_bytes and not _fits(history.keep_bytes, volume):
+        return [replace(settings, keep_bytes=_lowered_default(volume))]
+    excess = history.bytes - _max_bytes(history, volume, state.max_history_allowance, is_short=is_short)
+    if excess > 0:
+        keep_ms = min(history.keep_ms, TRIM_KEEP_MS)
+        if commands := _dropping(state, history, term, time - keep_ms * 10**6, excess):
+            return [replace(settings, keep_ms=keep_ms), *commands, settings]
+    elif is_short and history.bytes > retention.MIN_BYTES:
+        return _dropping(state, history, term, time - history.keep_ms * 10**6, history.bytes)
+    return []
+
+
+def _fits(keep_bytes: int, volume: int) -> bool:
+    return not volume or keep_bytes <= volume // _MAX_KEEP_SHARE
+
+
+def _lowered_default(volume: int) -> int:
+    return max(retention.MIN_BYTES, volume // _DEFAULT_KEEP_SHARE // MIB * MIB)
+
+
+def _max_bytes(history: KeyHistoryRow, volume: int, allowance: int, *, is_short: bool) -> int:
+    """Return the size above which the leader trims the history."""
+    kept, share = retention.with_margin(history.keep_bytes), retention.with_margin(volume // _MAX_KEEP_SHARE)
+    if not volume or kept + allowance <= share:
+        return sys.maxsize
+    return kept if is_short else max(kept, share)
+
+
+def _dropping(state: StateView, history: KeyHistoryRow, term: Term, before: int, size: int) -> list[Command]:
+    """Return commands that drop about `size` bytes of the events from before a time, or fewer."""
+    oldest = state.oldest_events(before, size)
+    compaction = [CompactHistory(oldest.revision)] if oldest.revision > history.compacted else []
+    return [*compaction, *[ExpireClients(term, ())] * oldest.cleanups]
