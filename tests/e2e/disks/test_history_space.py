@@ -25,11 +25,11 @@ def small_cluster(directory: Path, mib: int) -> Iterator[ServerCluster]:
         yield cluster
 
 
-def test_expiring_keys_of_twice_the_volume_are_written(tmp_path: Path) -> None:
+def test_expiring_keys_of_the_volumes_size_are_written(tmp_path: Path) -> None:
     """The writer has no pace, so it may have to wait for the leader to trim the history."""
-    with small_cluster(tmp_path, 32) as cluster, cluster.client(timeout=45.0) as client:
+    with small_cluster(tmp_path, 32) as cluster, cluster.client(timeout=120.0) as client:
         retry(lambda: client.write(SetHistory(first_use=True)))
-        for number in range(640):
+        for number in range(335):
             client.write(KvPut(f"t/{number}", bytes(100_000), ttl_ms=1_000))
 
 

@@ -9,12 +9,8 @@ The state machine can't know the volumes, so the leader enforces these rules wit
 - While space is short, events older than `keep_ms` are dropped. Otherwise only new events drop them,
   and a full disk refuses those.
 
-No command drops recent events, so the leader trims the allowance with consecutive entries:
-
-    SetHistory(keep_ms=TRIM_KEEP_MS), CompactHistory(revision), ExpireClients(), SetHistory(keep_ms=300_000)
-
-Each `ExpireClients` runs one cleanup, if the oldest event is at least 11 s old. If a leader fails and
-only the first entries survive, the next leader finds `TRIM_KEEP_MS`, and sets the default age.
+The leader drops events with a `CompactHistory`, and an `ExpireClients` for each cleanup. The state keeps a
+compacted event until it is 70 s old, and no command drops it sooner. So faster churn waits for space.
 """
 
 import sys
@@ -28,10 +24,8 @@ from coordd.server.settings import MIB
 from coordd.state.keys import retention
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.machine import StateView
-from coordd.types import Term
+from coordd.types import Index, Term
 
-TRIM_KEEP_MS = 1_009
-"""The age that a trim spares. The value is one that no operator would choose."""
 _DEFAULT = SetHistory()
 _MAX_KEEP_SHARE, _DEFAULT_KEEP_SHARE = 3, 4
 
@@ -58,18 +52,16 @@ def due_commands(state: StateView, volume: int, term: Term, time: int, *, is_sho
     history = state.watch_history
     if history is None:
         return []
-    settings = SetHistory(True, history.keep_ms, history.keep_bytes)
-    if history.keep_ms == TRIM_KEEP_MS:
-        return [replace(settings, keep_ms=_DEFAULT.keep_ms)]
     if history.keep_bytes == _DEFAULT.keep_bytes and not _fits(history.keep_bytes, volume):
-        return [replace(settings, keep_bytes=_lowered_default(volume))]
+        return [SetHistory(True, history.keep_ms, _lowered_default(volume))]
     excess = history.bytes - _max_bytes(history, volume, state.max_history_allowance, is_short=is_short)
-    if excess > 0:
-        keep_ms = min(history.keep_ms, TRIM_KEEP_MS)
-        if commands := _dropping(state, history, term, time - keep_ms * 10**6, excess):
-            return [replace(settings, keep_ms=keep_ms), *commands, settings]
-    elif is_short and history.bytes > retention.MIN_BYTES:
-        return _dropping(state, history, term, time - history.keep_ms * 10**6, history.bytes)
+    # Only the events before the compacted revision are dropped early, so those of the newest revision never are.
+    if excess > 0 and history.begins < history.revision:
+        oldest = state.oldest_events(time - retention.compacted_lifetime_ns(history), excess)
+        return _dropping(history, term, min(oldest.revision + 1, history.revision), oldest.cleanups)
+    if is_short and history.bytes > retention.MIN_BYTES:
+        oldest = state.oldest_events(time - history.keep_ms * 10**6, history.bytes)
+        return _dropping(history, term, oldest.revision, oldest.cleanups)
     return []
 
 
@@ -89,8 +81,7 @@ def _max_bytes(history: KeyHistoryRow, volume: int, allowance: int, *, is_short:
     return kept if is_short else max(kept, share)
 
 
-def _dropping(state: StateView, history: KeyHistoryRow, term: Term, before: int, size: int) -> list[Command]:
-    """Return commands that drop about `size` bytes of the events from before a time, or fewer."""
-    oldest = state.oldest_events(before, size)
-    compaction = [CompactHistory(oldest.revision)] if oldest.revision > history.compacted else []
-    return [*compaction, *[ExpireClients(term, ())] * oldest.cleanups]
+def _dropping(history: KeyHistoryRow, term: Term, revision: Index, cleanups: int) -> list[Command]:
+    """Return the commands that compact the history at a revision, and run this many cleanups."""
+    compaction = [CompactHistory(revision)] if cleanups and revision > history.compacted else []
+    return [*compaction, *[ExpireClients(term, ())] * cleanups]

@@ -102,6 +102,10 @@ def oldest_events(rows: Rows, before: int, max_bytes: int) -> OldestEvents:
     return OldestEvents(last, math.ceil(max(count / _DROPPED_AT_ONCE, min(size, max_bytes) / _DROPPED_BYTES)))
 
 
+def compacted_lifetime_ns(at: KeyHistoryRow) -> int:
+    return min(at.keep_ms * 10**6, _MINUTE_NS)
+
+
 def with_margin(keep_bytes: int) -> int:
     """Return the size that the history may reach without deletions. The margin makes cleanups less frequent."""
     return keep_bytes + keep_bytes // 8
@@ -132,9 +136,8 @@ def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
 
 
 def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
-    keep_ns = at.keep_ms * 10**6
     is_compacted = revision < at.compacted or (revision < at.begins and rows.feature_level >= levels.BULK_DELETION)
-    return min(keep_ns, _MINUTE_NS) if is_compacted else keep_ns
+    return compacted_lifetime_ns(at) if is_compacted else at.keep_ms * 10**6
 
 
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:

@@ -12,12 +12,13 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.timeline import BringPast
 from coordd.server.consensus import node
-from coordd.server.leader.history_space import TRIM_KEEP_MS
 from coordd.state.keys.schema import KeyHistoryRow
 from tests.support.server import harness
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import RequestHarness
 from tests.unit.server.acl_setup import secured
+
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 type SetVolumes = Callable[..., None]
@@ -51,6 +52,11 @@ def history(server: RequestHarness) -> KeyHistoryRow:
 def churn(server: RequestHarness, mib: int) -> None:
     for _ in range(mib * 4):
         server.write_all(c.KvPut("k", bytes(MIB // 4)), c.KvDelete("k"))
+
+
+def start_minute(server: RequestHarness) -> None:
+    """Wait for the start of a replicated minute, so that the allowance for the next deletions lasts two."""
+    server.advance(61 - server.duties.state_time(server.now, server.wall) / 1e9 % 60)
 
 
 def fill_disk(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,11 +109,12 @@ def test_allowance_is_trimmed_on_a_small_volume(
     max_mib: float,
 ) -> None:
     set_volumes(24)
+    start_minute(server)
     server.write_all(SetHistory(True, 3_600_000, 2 * MIB))
     churn(server, 14)
     if is_short:
         fill_disk(server, monkeypatch)
-    server.advance(10)
+    server.advance(69)
     assert history(server).bytes > 14 * MIB
     server.advance(2)
     assert max_mib - 4.5 < history(server).bytes / MIB <= max_mib
@@ -117,11 +124,22 @@ def test_allowance_is_trimmed_on_a_small_volume(
     assert server.last_index == before
 
 
+def test_one_large_deletion_causes_no_endless_cleanups(server: RequestHarness, set_volumes: SetVolumes) -> None:
+    set_volumes(24)
+    start_minute(server)
+    server.write_all(SetHistory(True, 3_600_000, 2 * MIB), *(c.KvPut(f"k/{n}", bytes(MIB // 4)) for n in range(40)))
+    server.write_all(c.KvDeleteTree("k/"))
+    server.advance(75)
+    before = server.last_index
+    server.advance(2)
+    assert server.last_index == before
+
+
 def test_trim_spares_the_newest_events(server: RequestHarness, set_volumes: SetVolumes) -> None:
     set_volumes(24)
     server.write_all(SetHistory())
     churn(server, 1)
-    server.advance(12)
+    server.advance(71)
     first = history(server).revision + 1
     churn(server, 10)
     server.advance(0.5)
@@ -133,10 +151,11 @@ def test_allowance_stays_on_a_large_or_unknown_volume(
     server: RequestHarness, set_volumes: SetVolumes, monkeypatch: pytest.MonkeyPatch, volume: int
 ) -> None:
     set_volumes(volume)
+    start_minute(server)
     server.write_all(SetHistory(keep_bytes=MIB))
     churn(server, 3)
     fill_disk(server, monkeypatch)
-    server.advance(12)
+    server.advance(71)
     assert history(server).bytes > 3 * MIB
 
 
@@ -165,10 +184,3 @@ def test_change_in_flight_is_not_undone(server: RequestHarness, set_volumes: Set
     server.clients.writes.trim_history(server.now)
     server.advance(0.5)
     assert not server.node.machine.has_watch_history
-
-
-def test_interrupted_trim_ends_with_the_default_age(server: RequestHarness, set_volumes: SetVolumes) -> None:
-    set_volumes(0)
-    server.write_all(SetHistory(True, TRIM_KEEP_MS, 2 * MIB))
-    server.advance(0.5)
-    assert (history(server).keep_ms, history(server).keep_bytes) == (300_000, 2 * MIB)
