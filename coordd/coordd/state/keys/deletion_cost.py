@@ -22,7 +22,7 @@ from coordd.state.file import layout
 from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.ranges import Keys, keys_within
-from coordd.state.rows import Rows
+from coordd.state.rows import Rows, to_json
 from coordd.state.topics import prefix_range
 
 _PAGE_BYTES = 4096
@@ -159,9 +159,12 @@ class _Scan:
             case KvChange():
                 return self._of_operations([command.operation])
             case Transaction():
-                return _sum([self.of_command(step.change) for step in command.steps])
+                changes = [step.change for step in command.steps]
+                keys = [change.key for change in changes if type(change) is KvDelete]
+                costs = [self.of_command(change) for change in changes if type(change) is not KvDelete]
+                return _sum([self._of_keys(keys), *costs])
             case KvDelete():
-                return self.measure(Keys("key = ?", (command.key,), "key"), removal=_SINGLY)
+                return self._of_keys([command.key])
             case KvDeleteTree():
                 limit = self._rows.chunk if command.in_parts else self._rows.limits.rows_for_one_command
                 return self.measure(_tree(command), limit)
@@ -170,6 +173,14 @@ class _Scan:
                     Keys("session <> '' AND session = ?", (command.id,), "session"), removal=_BY_SESSION
                 )
         return Cost()
+
+    def _of_keys(self, keys: list[str]) -> Cost:
+        """Return the sum of each key's own cost. A statement for each key would take several times as long as
+        the deletions, and the leader admits thousands of expired keys in one iteration of its loop."""
+        if not keys:
+            return Cost()
+        listed = Keys("key IN (SELECT value FROM json_each(?))", (to_json(keys),), "key")
+        return self.measure(listed, removal=_SINGLY, group="key", is_one_entry=True)
 
     def _of_operations(self, operations: Iterable[Operation]) -> Cost:
         costs = []
@@ -181,15 +192,23 @@ class _Scan:
         return _sum(costs)
 
     def measure(
-        self, keys: Keys, limit: int = 0, *, removal: str = _IN_BULK, group: str = "", is_one_group: bool = False
+        self,
+        keys: Keys,
+        limit: int = 0,
+        *,
+        removal: str = _IN_BULK,
+        group: str = "",
+        is_one_group: bool = False,
+        is_one_entry: bool = False,
     ) -> Cost:
         """Measure the first `limit` keys. Keys with the same SQL value of `group` are deleted by one
-        entry, and the next entry reuses its WAL. With `is_one_group`, only the largest group counts."""
+        entry, and the next entry reuses its WAL. With `is_one_group`, only the largest group counts.
+        With `is_one_entry`, one entry deletes all groups."""
         is_versioned, bounds = self._is_versioned()
         has_version = "EXISTS (SELECT 1 FROM key_versions v WHERE v.key = kv.key)" if self._rows.versioned else "0"
         expiring = self._rows.key_expiries.count
         sizes = (
-            f"SELECT session, {self._page} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
+            f"SELECT key, session, {self._page} AS page, {_INDEX_BYTES} AS indexes, {_COPY_BYTES} AS copy,"  # noqa: S608  no input
             f" {removal} AS removal, {_EXPIRY_BYTES if expiring else 0} AS expiry,"
             # 1: the value is copied; 2: its copy is rewritten. A release changes no value.
             f" ({removal} <> {_RELEASED}) * max(2 * {has_version}, {is_versioned}) AS versions"
@@ -210,7 +229,8 @@ class _Scan:
         growth = f"total(copy * ({history} AND versions = 1))"
         source = f"(SELECT *, {group} AS part FROM ({sizes})) GROUP BY part" if group else f"({sizes})"  # noqa: S608
         groups = f"SELECT count(*) AS count, {wal} AS wal, {growth} AS growth FROM {source}"  # noqa: S608
-        sql = f"SELECT total(count), max(wal), {'max' if is_one_group else 'total'}(growth) FROM ({groups})"  # noqa: S608
+        of_wal, of_growth = "total" if is_one_entry else "max", "max" if is_one_group else "total"
+        sql = f"SELECT total(count), {of_wal}(wal), {of_growth}(growth) FROM ({groups})"  # noqa: S608
         values = (*bounds, *keys.values, min(limit or self._keys_left, self._keys_left))
         ((count, wal_bytes, growth_bytes),) = self._rows.look(sql, values)
         self._keys_left -= int(count)

@@ -183,6 +183,17 @@ def test_ranges_of_one_command_share_the_limit_of_the_scan() -> None:
     assert copies(state, KvChange(Choice(success=(RANGE,) * 5))) == 12
 
 
+def test_keys_of_a_transaction_are_measured_by_one_statement() -> None:
+    """The leader estimates many chunks of expired keys between two heartbeats."""
+    state, statements = with_keys(), list[str]()
+    state.done(c.KvPut("a/9", b"", ttl_ms=1000))
+    deletions = [c.KvDelete(f"a/{number}") for number in range(12)]
+    expected = sum(state.machine.space_for(deletion).total for deletion in deletions)
+    state.machine._connection.set_trace_callback(statements.append)
+    assert state.machine.space_for(transaction(*deletions)).total == pytest.approx(expected, abs=len(deletions))
+    assert sum(" FROM kv " in statement for statement in statements) == 1
+
+
 def test_cluster_without_chunks_needs_no_estimate() -> None:
     assert not StateHarness().machine.may_need_space(c.KvDeleteTree("a/"))
 
