@@ -96,7 +96,7 @@ class Remote:
     def __init__(
         self, cluster: ClusterClient, datacenter: str, *, by_own_token: bool = False, has_prepared: bool = False
     ) -> None:
-        self.token = self.cluster_id = ""
+        self.token = self.cluster_id = self.foreign_cluster_id = ""
         self.datacenter = datacenter
         self._cluster = cluster
         self._by_own_token = by_own_token

@@ -187,7 +187,7 @@ async def _candidates(
     tags_by_name = dict(services)
     registered = tags_by_name.keys() & {SERVERS}  # such a service replaces the servers, even if it does not match
     names = tags_by_name.keys() & {name} if (name := required.value("ServiceName")) else set(tags_by_name)
-    if caller.cache is None:  # in an outage, views differ from the list, and no further view can be loaded
+    if not caller.reads_from_cache:  # in an outage, views differ from the list, and no further view can be loaded
         tags = required.members("ServiceTags")
         names = {name for name in names if tags.issubset(tags_by_name[name])}
         if names and (node := required.value("Node")):

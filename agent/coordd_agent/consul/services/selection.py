@@ -122,7 +122,7 @@ async def instances_of(cluster: Caller, names: Iterable[str]) -> dict[str, tuple
     spellings = {name: folded(name) for name in names}
     distinct = {folded_name: name for name, folded_name in spellings.items()}
     instances: dict[bytes, tuple[HealthEntry, ...]] = {}
-    if len(distinct) > _AT_ONCE and cluster.cache is None:
+    if len(distinct) > _AT_ONCE and not cluster.reads_from_cache:
         for batch in _batches(distinct.values(), await _instance_counts(cluster)):
             with suppress(InvalidError):  # the result is too large, so these services are read in pages below
                 results = (await cluster.find(ListServices(health_of=batch), ServiceNames)).health or ()
@@ -165,8 +165,10 @@ def _batches(names: Iterable[str], counts: Mapping[bytes, int]) -> Iterator[tupl
 
 
 def may_reuse_response(request: Request) -> bool:
-    """Return whether the request's reads are linearizable. Otherwise a response may be older than its version."""
-    return request.cluster.cache is None and request.cluster.options.consistency != "stale"
+    """Return whether indexes identify the state that the request reads. Its reads must be linearizable, and
+    the cluster's id must be known, because a new cluster repeats indexes. The id of a remote datacenter is not."""
+    caller = request.cluster
+    return caller.cache is None and caller.options.consistency != "stale" and any(caller.requests.cluster_ids)
 
 
 async def cached_response(request: Request, version: object, build: Callable[[], Awaitable[bytes]]) -> bytes:
@@ -174,5 +176,5 @@ async def cached_response(request: Request, version: object, build: Callable[[],
     if not may_reuse_response(request):
         return await build()
     parameters = [(name, values) for name, values in request.parameters.items() if name not in ("index", "wait")]
-    key = request.agent.datacenter, request.path, parameters, request.cluster.token
+    key = request.cluster.requests.cluster_ids, request.path, parameters, request.cluster.token
     return await request.cluster.responses.get_or_build(key, version, build)

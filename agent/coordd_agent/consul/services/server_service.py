@@ -50,8 +50,8 @@ async def read_checks(
 
 
 async def _narrowed(request: Request, query: ListChecks) -> ListChecks:
-    """Add the equalities of `filter=` to a query. With `cached`, all filters share one view instead."""
-    if request.cluster.cache is not None or not (required := await filtering.required(request)).conditions:
+    """Add the equalities of `filter=` to a query. In a cache, all filters share one result instead."""
+    if request.cluster.reads_from_cache or not (required := await filtering.required(request)).conditions:
         return query
     check_id = required.value("CheckID")
     return msgspec.structs.replace(

@@ -6,12 +6,16 @@ from urllib.parse import quote
 
 import pytest
 
-from coordd.messages.client import ReadResult
-from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.errors import NoPathError
+from coordd.messages.client import Read, ReadResult, ReplyBody
+from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Checks, Health, Nodes, Query, ServiceHealth, ServiceNames
 from coordd_agent.views.shared_reads import SharedReads
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
+from tests.unit.agent.support.proxy import query_of
 
 HTTP_SD = "/v1/coordd/http_sd"
 WITH_PORT = "/v1/catalog/services?filter=ServicePort==80"
@@ -187,6 +191,50 @@ async def test_cached_response_follows_the_token_and_its_permissions(acl_api: Ac
     await acl_api.create(f"/v1/acl/policy/{policy}", Name="p", Rules=RULES + '\nnode "n3" { policy = "deny" }')
     response = await acl_api.get(f"{target}token={token}")
     assert (len(response.json), response.headers["x-consul-results-filtered-by-acls"]) == (74, "true")
+
+
+@pytest.mark.parametrize("remote", ["", "?dc=dc2"])
+async def test_new_cluster_with_the_same_indexes_gets_new_targets(start_cluster: StartCluster, remote: str) -> None:
+    old, new = ConsulApi(await start_cluster()), ConsulApi(await start_cluster())
+    for consul, port in ((old, 80), (new, 81)):
+        await register(consul, 0, [ServiceDefinition("web", "web", port=port)])
+    agent = ConsulApi(await start_cluster()) if remote else old
+    if remote:
+        Gateway(agent.cluster).remotes["dc2"] = old.cluster
+    assert (await agent.get(HTTP_SD + remote)).json[0]["targets"] == ["10.1.0.0:80"]
+
+    async def read_in_new_cluster(body: Read, _: object) -> ReplyBody:
+        return await new.cluster.agent_client.request(body)
+
+    old.cluster.proxy.intercept(Read, read_in_new_cluster)
+    old.cluster.agent_client.cluster_id = "new"
+    assert (await agent.get(HTTP_SD + remote)).json[0]["targets"] == ["10.1.0.0:81"]
+
+
+@for_each(
+    ("first", "second", "count"),
+    [
+        (f"{HTTP_SD}?", f"{HTTP_SD}?", 99),
+        (f"{HTTP_SD}?", f"{HTTP_SD}?node-meta=rack:r1", 25),
+        (WITH_PORT, WITH_PORT, 99),
+        (WITH_PORT, "/v1/catalog/services?filter=Node==n1", 25),
+        ("/v1/health/state/any?", "/v1/health/state/any?filter=Status==critical", 1),
+    ],
+)
+async def test_stale_remote_read_needs_no_new_query_in_a_partition(
+    consul: ConsulApi, start_cluster: StartCluster, first: str, second: str, count: int
+) -> None:
+    """The gateway keeps the results of earlier `stale` reads current, and has no others during a partition."""
+    dc2 = ConsulApi(await start_cluster())
+    Gateway(consul.cluster).remotes["dc2"] = dc2.cluster
+    await register_fleet(dc2)
+    assert (await consul.get(f"{first}&dc=dc2&stale")).status == 200
+    await dc2.cluster.apply(Deregister("n3", service_id="s3-3"))
+    cached = [None, *dc2.cluster.proxy.queries]
+    dc2.cluster.proxy.on_request = lambda request: None if query_of(request) in cached else NoPathError("partition")
+    response = await consul.get(f"{second}&dc=dc2&stale")
+    assert response.status == 200
+    assert len(response.json) == count
 
 
 NARROW = [
