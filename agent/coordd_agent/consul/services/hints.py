@@ -27,7 +27,7 @@ def with_hints[Q: (ListChecks, ListNodes, ServiceHealth)](
     )
     meta = tuple(pair for pair in wanted.items() if all(map(_is_sendable, pair)))
     if isinstance(query, ServiceHealth):
-        of_filter = sorted(required.members("Service.Tags") | required.members("ServiceTags"))
+        of_filter: list[str] = sorted(required.members("Service.Tags") | required.members("ServiceTags"))
         tags = tuple(filter(_is_sendable, (*request.parameters.get("tag", ()), *of_filter)))
         return replace(query, tags=tags, node_meta=meta, without_checks=without_checks)
     return replace(query, node_meta=meta)
