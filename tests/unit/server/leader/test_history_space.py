@@ -121,7 +121,7 @@ def test_allowance_is_trimmed_on_a_small_volume(
     assert (history(server).keep_ms, history(server).keep_bytes) == (3_600_000, 2 * MIB)
     before = server.last_index
     server.advance(2)
-    assert server.last_index == before
+    assert server.last_index <= before + 1, "only a note of the clock may follow"
 
 
 def test_one_large_deletion_causes_no_endless_cleanups(server: RequestHarness, set_volumes: SetVolumes) -> None:
@@ -132,7 +132,7 @@ def test_one_large_deletion_causes_no_endless_cleanups(server: RequestHarness, s
     server.advance(75)
     before = server.last_index
     server.advance(2)
-    assert server.last_index == before
+    assert server.last_index <= before + 1, "only a note of the clock may follow"
 
 
 def test_trim_spares_the_newest_events(server: RequestHarness, set_volumes: SetVolumes) -> None:
