@@ -18,19 +18,22 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from coordd.access.builtin import ANONYMOUS
 from coordd.client.freshness import Freshness
 from coordd.client.protocol.routing import cluster_of
 from coordd.client.protocol.subscriptions import without_expiry
-from coordd.errors import BusyError, ConflictError, CoorddError, NoLeaderError, NoPathError
+from coordd.errors import BusyError, ConflictError, CoorddError, InvalidError, NoLeaderError, NoPathError
 from coordd.gateway.wan_link import NO_PATH, WanLink
 from coordd.messages.acl_query import OwnToken
 from coordd.messages.client import Read, ReadResult, View
+from coordd.messages.codec import MAX_RESPONSE_BYTES
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.pages import PagedAfter09
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import (
     Health,
@@ -147,7 +150,22 @@ class StaleCache:
         instead; the remote side's error."""
         if isinstance(read.query, KvList) and read.query.since:  # read once, but it would grow and evict others
             raise ConflictError("the changes of a list are not cached")
-        entry = self._find(link, without_expiry(read.query), token)
+        # Clients of 0.9 and later ones must share an entry, or it would be missing after an upgrade or a rollback.
+        query = without_expiry(read.query)
+        if isinstance(query, ListChecks):
+            query = replace(query, without_services=False)
+        elif isinstance(query, PagedAfter09) and query.after == "":
+            with contextlib.suppress(InvalidError):  # the list may exceed one response
+                whole = await self._serve(link, replace(read, query=replace(query, after=None)), token, budget, choice)
+                if len(cast(msgspec.Raw, whole.value)) <= MAX_RESPONSE_BYTES:  # a view from deltas has no limit
+                    return whole
+                read = replace(read, wait_ms=0)
+        return await self._serve(link, replace(read, query=query), token, budget, choice)
+
+    async def _serve(
+        self, link: WanLink, read: Read, token: str, budget: float, choice: PreparedQuery | None
+    ) -> ReadResult:
+        entry = self._find(link, read.query, token)
         entry.readers += 1
         try:
             reply = _read_result(entry, await self._read(entry, link, read, budget), link, choice)

@@ -17,6 +17,8 @@ from coordd.messages.reasons import UNREADABLE_REQUEST, reply_of
 PEER_VERSION = 1
 MAX_FRAME_BYTES = 8 * 1024 * 1024
 """Largest frame on any socket (ZeroMQ's MAXMSGSIZE). Appends and snapshot chunks are far smaller."""
+MAX_RESPONSE_BYTES = MAX_FRAME_BYTES - (32 << 10)
+"""The room for items in a response. The rest is for the cursor and the envelopes of relays."""
 MAX_LARGE_VALUE_BYTES = limits.ETCD_VALUE.size
 """Largest value that may be written with etcd's semantics: the size of etcd's largest request."""
 MAX_COMMAND_BYTES = limits.NATIVE_COMMAND.size

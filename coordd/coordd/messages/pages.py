@@ -37,6 +37,8 @@ from coordd.messages.query import (
 )
 
 _Paged = KvList | ListChecks | ListLocks | ListNodes | ListSessions | ListTokens | ServiceHealth
+PagedAfter09 = ListNodes | ListSessions | ListTokens
+"""The queries for which 0.9 has no pages. Its agents drop `next` from their results."""
 _ORDERS: dict[type, tuple[str, Callable[[Any], Any]]] = {
     Checks: ("checks", attrgetter("node", "check.id")),
     Health: ("entries", attrgetter("node.node", "service.service.id")),

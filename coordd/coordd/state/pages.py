@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, cast
 import msgspec
 
 from coordd.access.authorizer import Authorizer, Span
-from coordd.messages.codec import MAX_FRAME_BYTES
+from coordd.messages.codec import MAX_RESPONSE_BYTES
 from coordd.messages.keyspace import prefix_end
 from coordd.state.file.meter import spend_running
 from coordd.state.file.stored_table import SqlValue
@@ -30,8 +30,6 @@ from coordd.state.topics import key_range, prefix_range
 
 MAX_ROWS, MAX_KEYS = 1000, 8000
 MAX_BYTES = 1 << 20
-MAX_RESPONSE_BYTES = MAX_FRAME_BYTES - (32 << 10)
-"""The room for items in a response. The rest is for the cursor and the envelopes of relays."""
 MAX_LOCKS = 250
 """Each lock is shown with all who hold it or wait for it."""
 _CHECK_COST = 3

@@ -9,13 +9,25 @@ import pytest
 
 from coordd.client import settings
 from coordd.client.protocol.routing import INDEXES
-from coordd.errors import ConflictError, DeniedError, NoLeaderError, NoPathError
+from coordd.errors import ConflictError, DeniedError, InvalidError, NoLeaderError, NoPathError
 from coordd.gateway import stale_cache as module
 from coordd.gateway.stale_cache import StaleCache
 from coordd.messages.client import Read, ReadResult, View
+from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.query import KvGet, KvList, KvPairs, ListChecks, NodeCatalog, Query, ServiceHealth
+from coordd.messages.query import (
+    KvGet,
+    KvList,
+    KvPairs,
+    ListChecks,
+    ListNodes,
+    ListSessions,
+    ListTokens,
+    NodeCatalog,
+    Query,
+    ServiceHealth,
+)
 from tests.support.state.harness import StateHarness
 from tests.unit.gateway.fake_link import READ, FakeLink, read, view
 
@@ -245,6 +257,40 @@ def test_keys_in_the_file_are_those_of_release_0_7(query: Query, digest: str) ->
 
 def test_new_field_that_is_set_changes_the_key() -> None:
     assert module._key(FakeLink(), NodeCatalog("n1"), "t") != module._key(FakeLink(), NodeCatalog("n1", ""), "t")
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (ListNodes(), ListNodes(after="")),
+        (ListSessions(), ListSessions(after="")),
+        (ListTokens(), ListTokens(after="")),
+        (ListChecks(after=""), ListChecks(after="", without_services=True)),
+    ],
+)
+async def test_saved_list_serves_clients_of_0_9_and_later(
+    tmp_path: Path, old: Query, new: Query, is_rollback: bool
+) -> None:
+    saved, requested = (new, old) if is_rollback else (old, new)
+    cache, link = StaleCache(tmp_path / "answers"), FakeLink()
+    reading = asyncio.ensure_future(read(cache, link, Read(saved, "stale")))
+    await link.send(view(5))
+    await reading
+    assert link.requests == [(old, "t")]
+    cache.save()
+    link.partition(1)
+    assert value(await read(StaleCache(tmp_path / "answers"), link, Read(requested, "stale"))) == b"1"
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_list_that_exceeds_a_response_is_read_in_pages(is_refused: bool) -> None:
+    cache, link = StaleCache(None), FakeLink()
+    reading = asyncio.ensure_future(read(cache, link, Read(ListNodes(after=""), "stale")))
+    await link.send(InvalidError("too large") if is_refused else view(5, bytes(MAX_FRAME_BYTES)))
+    await link.send(view(5, b"page"))
+    assert value(await reading) == b"page"
+    assert link.requests[-1] == (ListNodes(after=""), "t")
 
 
 async def test_changes_of_a_list_get_no_subscription() -> None:

@@ -59,6 +59,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.key_versions import MAX_PAGE, KeyVersion, KeyVersions, ListVersions
 from coordd.messages.lock import WantedLock
+from coordd.messages.pages import PagedAfter09
 from coordd.messages.query import (
     Health,
     HealthEntry,
@@ -302,6 +303,9 @@ class AsyncRequests(ABC):
         result to change after that index. Long lists are paginated, and `timeout` applies to each
         page."""
         request = partial(request_types.read, consistency=consistency, max_stale=max_stale, timeout=timeout)
+        if self._datacenter and self.agent and isinstance(query, PagedAfter09):
+            # An agent of 0.9 would forward the request for a page, and pass on the reply as the whole list.
+            return await self.ask(request(query, index=index, wait=wait))
         pages = Pages(query, consistency)
         blocking = request(pages.query, index=index, wait=wait)
         is_list, page = pages.query is not query, None
