@@ -1,8 +1,11 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
 .PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb release site
 
+# The resolved interpreter of `python3`. A recipe fails if that is too old.
+PYTHON = python=$$(.ci/python) && "$$python"
+
 demo: | .venv/bin/pip
-	.venv/bin/pip install '.[cli,etcd]' && .venv/bin/coordctl demo
+	.venv/bin/pip install '.[etcd]' && .venv/bin/coordctl demo
 
 test: install
 	.venv/bin/pytest -q -n 2 --dist loadgroup $(ARGS)
@@ -26,20 +29,19 @@ install: | .venv/bin/pip
 dev: | .venv/bin/pip
 	$(LOCKED) .venv/bin/pip install -e '.[dev]'
 
-# Locks the newest versions that pyproject.toml allows. Use Debian 12's Python 3.11.2, whose versions suit all.
+# Locks the newest versions that pyproject.toml allows.
 lock:
-	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[cli,dev]' editables hatchling pip zensical
+	rm -rf build/lock && $(PYTHON) -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[dev]' editables hatchling pip zensical
 	{ head -n 1 requirements.lock && build/lock/bin/pip freeze --all --exclude coordd --exclude setuptools; } >build/lock/new
 	mv build/lock/new requirements.lock
 
-# Both write to dist/ (docs/dev/change.md). The Debian package runs on the distribution's Python, so that one builds it.
+# Both write to dist/ (docs/dev/change.md). The Debian package runs on the Python that builds it.
 deb release:
-	@/usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "coordd needs Python 3.11: Debian 12 or Ubuntu 24.04, or later")'
-	/usr/bin/python3 -m release $@
+	$(PYTHON) -m release $@
 
 # Writes the manual as a static site to dist/site.
 site:
-	python3 -m release site
+	$(PYTHON) -m release site
 
 # The following targets use the existing .venv. `check` examines the source, not the installed copy.
 check: | .venv/bin/lint-imports
@@ -85,7 +87,7 @@ screenshots: | .venv/bin/lint-imports
 
 # An existing .venv stays as it is, because creating it again with another python3 would break it.
 .venv/bin/pip:
-	python3 -m venv .venv
+	$(PYTHON) -m venv .venv
 
 .venv/bin/lint-imports:
 	$(MAKE) dev

@@ -59,6 +59,8 @@ def requirements(jobs: Collection[Job]) -> list[str]:
     programs = {CONDA_FORGE.get(name, name) for job in jobs for name in job.conda_forge.split()}
     if not all(shutil.which(program, path=environment()["PATH"]) for program in programs):
         required.append("micromamba")
+    if any(job.npm for job in jobs):
+        required.append("npm")
     return required
 
 

@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11" # the version of requirements.lock
+          python-version-file: .python-version
       - run: make site
       - uses: actions/upload-pages-artifact@v3
         with:

@@ -19,6 +19,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11" # the version of requirements.lock
+          python-version-file: .python-version
       - run: make check
       - run: make test-unprivileged

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -129,6 +130,7 @@ def test_missing_package_and_program_are_detected(monkeypatch: pytest.MonkeyPatc
     slow, chart = runner.select(["slow", "chart"])
     assert unmet_needs(slow) == {"man"}
     assert unmet_needs(chart._replace(conda_forge="")) == {"helm"}
+    assert unmet_needs(runner.select(["ui"])[0]._replace(npm=False)) == {"npm"}
 
 
 def test_only_extended_jobs_need_micromamba(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +138,7 @@ def test_only_extended_jobs_need_micromamba(monkeypatch: pytest.MonkeyPatch) -> 
     gate = runner.parse([])[0]
     assert "micromamba" not in runner.requirements(gate)
     assert "conda-forge" not in jobs.setup(gate).commands[0]
-    for name in ("chart", "newest"):
+    for name in ("chart", "logins"):
         assert "micromamba" in runner.requirements(runner.select([name]))
 
 
@@ -159,6 +161,19 @@ def test_make_creates_the_environment_only_if_it_is_missing(tmp_path: Path, targ
     (tmp_path / ".venv/bin").mkdir(parents=True)
     (tmp_path / ".venv/bin/pip").touch()
     assert "-m venv" not in subprocess.check_output(command, cwd=tmp_path, text=True)
+
+
+def test_interpreter_is_resolved_and_an_older_one_is_refused(tmp_path: Path) -> None:
+    (tmp_path / ".ci").mkdir()
+    script = shutil.copy(ROOT / ".ci/python", tmp_path / ".ci")
+    (tmp_path / "python3").symlink_to(sys.executable)
+    environment = {"PATH": f"{tmp_path}:{os.defpath}"}
+    shutil.copy(ROOT / ".python-version", tmp_path)
+    assert subprocess.check_output([script], env=environment, text=True) == f"{Path(sys.executable).resolve()}\n"
+    (tmp_path / ".python-version").write_text("3.100\n")
+    refused = subprocess.run([script], env=environment, capture_output=True, text=True, check=False)
+    assert (refused.returncode, refused.stdout) == (1, "")
+    assert f"needs Python 3.100, but {tmp_path}/python3 is 3." in refused.stderr
 
 
 def test_each_test_runs_once() -> None:

@@ -48,4 +48,4 @@ def copy_sources(clone: Path) -> None:
     for name in listed.decode().split("\0"):
         if name and (ROOT / name).is_file() and not name.startswith("tests/"):
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(ROOT / name, clone / name)
+            shutil.copy(ROOT / name, clone / name)
