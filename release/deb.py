@@ -10,6 +10,9 @@ own installation. dpkg replaces the files that it owns, so no program runs from 
 
 The launchers are files and not links into a build, because `coordctl install-units` writes their resolved path.
 
+The package has no interpreter, whose OpenSSL would get no updates. It runs on the resolved path of the Python that built
+it, and either depends on the package that owns that path, or checks the path in preinst.
+
 Two builds of one commit are identical: dependencies come from the lock file, and all dates are the commit's.
 """
 
@@ -20,23 +23,27 @@ import math
 import os
 import platform
 import re
+import shlex
 import shutil
+import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 from package_version import ROOT
-from release import licences, man, manual
-from release.tools import PYPROJECT, BuildError, Tools, require, run, source_date
+from release import interpreter, licences, man, manual
+from release.tools import PYPROJECT, Tools, require, run, source_date
 
 HOME = "usr/lib/coordd"
 DOC = "usr/share/doc/coordd"
 MAINTAINER = "The coordd authors <maintainers@coordd.invalid>"
 """Debian requires an address. The project has none, so this one is in a reserved domain."""
-PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
+MINOR = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON = f"python{MINOR}"
 TEMPLATES = Path(__file__).with_name("debian")
 SCRIPTS = ("postinst", "prerm", "postrm")
+DEPENDS = ("ca-certificates", "libc6", "libgcc-s1", "libstdc++6", "procps", "systemd", "zlib1g")
 NEEDRESTART = "etc/needrestart/conf.d/coordd.conf"
 FILES = {
     "configs/agent.toml": "usr/share/coordd/agent.toml",
@@ -73,8 +80,14 @@ COMPLETIONS = {
 
 def check_host() -> None:
     require("dpkg", "dpkg-deb")
-    if Path(sys.executable).resolve() != Path("/usr/bin", PYTHON):
-        raise BuildError(f"{sys.executable} is not the distribution's Python; use /usr/bin/python3")
+    interpreter.for_daemons()
+
+
+def owning_package(python: Path) -> str | None:
+    """Return the Debian package that provides an interpreter with its whole standard library, if there is one."""
+    listed = subprocess.run(["dpkg", "--search", python], capture_output=True, text=True, check=False).stdout
+    owner = re.search(r"(?m)^([a-z0-9+.-]+)(:\w+)?: /", listed)
+    return owner[1].removesuffix("-minimal") if owner else None
 
 
 def debian_version(version: str, os_release: Mapping[str, str]) -> str:
@@ -89,31 +102,37 @@ def build(tools: Tools, wheel: Path, directory: Path) -> Path:
     environment = tree / HOME / "package"
     timestamp = source_date()
     date = datetime.fromtimestamp(timestamp, UTC)
-    site_packages = _create_environment(tools, wheel, environment)
+    python = interpreter.for_daemons()
+    python_package = owning_package(python)
+    site_packages = _create_environment(tools, wheel, environment, python)
     _compile(environment, site_packages, timestamp)
-    build_name = f"{version}-{_digest(site_packages)}"
+    build_name = f"{version}-{_digest(site_packages, python)}"
     _add_launchers(tree, environment, build_name)
     _add_files(tree, environment)
     fields = {
         "ARCHITECTURE": run("dpkg", "--print-architecture").strip(),
         "BUILD": build_name,
         "DATE": email.utils.format_datetime(date),
+        "DEPENDS": ", ".join([python_package, *DEPENDS] if python_package else DEPENDS),
         "FUNCTIONS": (TEMPLATES / "functions.sh").read_text(encoding="utf-8"),
+        "INTERPRETER": shlex.quote(str(python)),
         "MAINTAINER": MAINTAINER,
-        "PYTHON": PYTHON,
+        "MINOR": MINOR,
         "VERSION": debian_version(version, platform.freedesktop_os_release()),
     }
     _add_documentation(tree, site_packages, fields)
     for name, source in man.pages(man.help_texts(environment / "bin"), version, date.date().isoformat()):
         _write(tree / "usr/share/man" / f"{name}.gz", _compress(source))
-    _add_control_files(tree, {**fields, "SIZE": str(_installed_size(tree))})
+    # dpkg may run preinst before it has installed a dependency.
+    scripts = SCRIPTS if python_package else ("preinst", *SCRIPTS)
+    _add_control_files(tree, {**fields, "SIZE": str(_installed_size(tree))}, scripts)
     package = directory / f"coordd_{fields['VERSION']}_{fields['ARCHITECTURE']}.deb"
     run("chmod", "--recursive", "u+w,go=rX,a-s", tree)
     run("env", f"SOURCE_DATE_EPOCH={timestamp}", "dpkg-deb", "--root-owner-group", "-Zxz", "-z2", "-b", tree, package)
     return package
 
 
-def _create_environment(tools: Tools, wheel: Path, environment: Path) -> Path:
+def _create_environment(tools: Tools, wheel: Path, environment: Path, python: Path) -> Path:
     """Create a relocatable virtual environment with coordd and its extras, and return its site-packages."""
     site_packages = environment / "lib" / PYTHON / "site-packages"
     extras = ",".join(extra for extra in PYPROJECT["project"]["optional-dependencies"] if extra != "dev")
@@ -127,9 +146,9 @@ def _create_environment(tools: Tools, wheel: Path, environment: Path) -> Path:
     for record in site_packages.glob("*.dist-info/RECORD"):
         rows = record.read_text(encoding="utf-8").splitlines(keepends=True)
         _write(record, "".join(row for row in rows if not re.match(r"\.\./|[^,]*/direct_url\.json,", row)))
-    _write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
+    _write(environment / "pyvenv.cfg", f"home = {python.parent}\ninclude-system-site-packages = false\n")
     (environment / "bin").mkdir()
-    (environment / "bin" / "python").symlink_to(f"/usr/bin/{PYTHON}")
+    (environment / "bin" / "python").symlink_to(python)
     return site_packages
 
 
@@ -144,10 +163,10 @@ def _compile(environment: Path, site_packages: Path, timestamp: int) -> None:
     run(sys.executable, "-I", "-m", "compileall", *options, "-s", environment, site_packages)
 
 
-def _digest(site_packages: Path) -> str:
-    """Return a hash that distinguishes builds of one version with different dependencies."""
+def _digest(site_packages: Path, python: Path) -> str:
+    """Return a hash that distinguishes builds of one version with different interpreters or dependencies."""
     names = sorted(path.name for path in site_packages.glob("*.dist-info"))
-    return hashlib.sha256(" ".join([PYTHON, *names]).encode()).hexdigest()[:8]
+    return hashlib.sha256(" ".join([PYTHON, str(python), *names]).encode()).hexdigest()[:8]
 
 
 def _add_launchers(tree: Path, environment: Path, build_name: str) -> None:
@@ -186,7 +205,7 @@ def _installed_size(tree: Path) -> int:
     return sum(1 if path.is_dir() else math.ceil(path.lstat().st_size / 1024) for path in tree.rglob("*"))
 
 
-def _add_control_files(tree: Path, fields: Mapping[str, str]) -> None:
+def _add_control_files(tree: Path, fields: Mapping[str, str], scripts: Sequence[str]) -> None:
     files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     sums = [
         f"{hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest()}  {path.relative_to(tree)}\n"
@@ -194,8 +213,8 @@ def _add_control_files(tree: Path, fields: Mapping[str, str]) -> None:
     ]
     _write(tree / "DEBIAN" / "md5sums", "".join(sums))
     _write(tree / "DEBIAN" / "conffiles", f"/{NEEDRESTART}\n")
-    for name in ("control", *SCRIPTS):
-        _write(tree / "DEBIAN" / name, _fill(name, fields), 0o755 if name in SCRIPTS else 0o644)
+    for name in ("control", *scripts):
+        _write(tree / "DEBIAN" / name, _fill(name, fields), 0o755 if name in scripts else 0o644)
 
 
 def _fill(template: str, fields: Mapping[str, str]) -> str:

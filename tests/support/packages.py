@@ -1,6 +1,7 @@
 """Installs third-party clients from their registries into `.venv/clients`, where later runs reuse them."""
 
 import fcntl
+import os
 import shutil
 import subprocess
 import sys
@@ -13,17 +14,20 @@ __all__ = [
     "LEFT_OUT",
     "LeftOutError",
     "conda_programs",
+    "copy_python",
     "debian_program",
     "environment",
     "libraries",
     "npm_packages",
+    "python_first",
     "source",
 ]
 
 DEBIAN_PYTHON = Path("/usr/bin/python3")
-"""An interpreter that every user of the host may run."""
+"""An interpreter that every user of the host may run. It is older than coordd's: 3.11 on Debian 12."""
 
-DIRECTORY = Path(__file__).parents[2] / ".venv" / "clients"
+_ROOT = Path(__file__).parents[2]
+DIRECTORY = _ROOT / ".venv" / "clients"
 
 MIRROR, KEYS = "http://deb.debian.org/debian", "/usr/share/keyrings/debian-archive-keyring.gpg"
 
@@ -34,6 +38,16 @@ class LeftOutError(Exception):
 
 LEFT_OUT = 3
 """The exit code after a `LeftOutError`. 2 is a usage error."""
+
+
+def python_first() -> str:
+    """Return a PATH in which `python3` is this interpreter."""
+    return f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+
+def copy_python(root: Path) -> None:
+    """Install a copy of this Python in a root file system, at the same path and as its `python3`."""
+    subprocess.run([_ROOT / ".ci" / "copy-python", root], env=os.environ | {"PATH": python_first()}, check=True)
 
 
 def environment(name: str, *requirements: str) -> Path:

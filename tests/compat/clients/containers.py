@@ -6,8 +6,9 @@ recreated with new addresses: one at a time (ROUNDS times), then all at once, an
 acknowledged write may be lost, and only one cluster may exist. The longest write gap of each kind of restart is
 printed.
 
-The test needs podman and podman-compose, and builds a missing base image with mmdebstrap. COORDD_IMAGE names an
-image to use instead of building one. COORDD_BUILD_OPTIONS adds options to `podman build`, such as `--network host`.
+The test needs podman and podman-compose. For a missing base image, it builds a minimal Debian with a copy of this Python.
+COORDD_IMAGE names an image to use instead of building one. COORDD_BUILD_OPTIONS adds options to `podman build`, such as
+`--network host`.
 """
 
 import contextlib
@@ -30,6 +31,7 @@ from typing import NamedTuple
 
 from coordd.errors import CoorddError
 from coordd.resolver.dns_query import query as ask_dns
+from tests.support.packages import copy_python
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -61,9 +63,11 @@ def build_image(source: Path, name: str) -> str:
     (base,) = set(re.findall(r"^FROM (\S+)", containerfile.read_text(), re.MULTILINE))
     if subprocess.run(["podman", "image", "exists", base], check=False).returncode:
         with tempfile.TemporaryDirectory() as directory:
-            archive = Path(directory) / "base.tar"
-            packages = "--include=python3,python3-venv"
-            subprocess.run(["mmdebstrap", "--variant=minbase", packages, "bookworm", archive], check=True)
+            root, archive = Path(directory) / "root", Path(directory) / "base.tar"
+            packages = "--include=ca-certificates,libsqlite3-0"
+            subprocess.run(["mmdebstrap", "--variant=minbase", packages, "bookworm", root], check=True)
+            copy_python(root)
+            subprocess.run(["tar", "--create", "--file", archive, "--directory", root, "."], check=True)
             podman("import", str(archive), base)
     options = shlex.split(os.environ.get("COORDD_BUILD_OPTIONS", ""))
     subprocess.run(["podman", "build", *options, "-t", name, "-f", containerfile, source], check=True)

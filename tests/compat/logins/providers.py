@@ -59,8 +59,7 @@ class Provider(ABC):
 
 
 class NodeProvider(Provider):
-    PACKAGE = "oidc-provider@8.8.1"
-    """This version runs on Debian 12's Node.js 18."""
+    PACKAGE = "oidc-provider@9.17.0"
 
     @staticmethod
     def install() -> Path:

@@ -2,17 +2,23 @@
 
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.e2e.systemd.guide import first_block
-from tests.e2e.systemd.hosts import Container, chrooted, hosts, layer
+from tests.e2e.systemd.guide import blocks_after, first_block
+from tests.e2e.systemd.hosts import PATH, Container, chrooted, hosts, layer
 from tests.support.released import unpack
 
 ROOT = Path(__file__).parents[3]
 LINES_FOR_ALL = 3
 """This many lines of the installation need this machine's network, and run once for all hosts."""
+_RELEASED_COMMANDS = """umask 022; /usr/bin/python3 -m venv /opt/coordd
+/opt/coordd/bin/pip install '.[cli,etcd,jwt]'
+ln -sf /opt/coordd/bin/coordctl /usr/local/bin/coordctl"""
+"""Those lines in the manual of 0.9, with all extras and the distribution's Python."""
+PREPARE, SWITCH, SWITCH_BACK, CLEAN_UP = blocks_after("upgrade.md", "Upgrade an installation with pip")[:4]
 
 
 def _commands() -> list[str]:
@@ -22,15 +28,29 @@ def _commands() -> list[str]:
 @contextmanager
 def programs(directory: Path, revision: str = "") -> Iterator[Path]:
     """Yield a file system layer with the programs of this checkout or of a commit, which all hosts share."""
-    lines = _commands()[:LINES_FOR_ALL]
+    lines = _RELEASED_COMMANDS if revision else "\n".join(_commands()[:LINES_FOR_ALL])
     with layer(directory) as below:
         (clone := below / "srv" / "clone").mkdir(parents=True)
         if revision:
             unpack(clone, revision)
         else:
             copy_sources(clone)
-        chrooted(below, "\n".join(["cd /srv/clone", *lines]), PIP_CONSTRAINT="/srv/clone/requirements.lock")
+        _run_in_clone(below, "/srv/clone", lines)
         yield below.parent / "upper"
+
+
+def prepare_upgrade(host: Container) -> None:
+    """Install this checkout beside the host's installation. pip runs outside the container, which has no network."""
+    copy_sources(host.root / "srv/new")
+    _run_in_clone(host.root, "/srv/new", PREPARE)
+
+
+def _run_in_clone(root: Path, clone: str, lines: str) -> None:
+    """Run the manual's commands with a Python that root reaches through its home directory, as with pyenv."""
+    (shims := root / "root/shims").mkdir(exist_ok=True)
+    (shims / "python{}.{}".format(*sys.version_info)).symlink_to(Path(sys.executable).resolve())
+    chrooted(root, f"cd {clone}\n{lines}", PATH=f"/root/shims:{PATH}", PIP_CONSTRAINT=f"{clone}/requirements.lock")
+    shutil.rmtree(shims)
 
 
 @contextmanager

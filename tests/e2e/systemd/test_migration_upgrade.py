@@ -7,10 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.compat.clients.example_site import MANAGEMENT
-from tests.e2e.manual.pages import snippet
 from tests.e2e.systemd import installed
 from tests.e2e.systemd.consul_site import AGENT_TOKEN, PROGRAM_TOKEN, RULES, SYNC_S, start_consul
-from tests.e2e.systemd.hosts import Container, chrooted
+from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.setup_guide import run, ticket_in
 from tests.support.released import LAST_RELEASE
 from tests.support.waiting import wait_for
@@ -69,11 +68,8 @@ def statuses(host: Container) -> dict[tuple[str, str], str]:
 
 
 def install_new_version(host: Container) -> None:
-    """pip runs outside the container, which has no network."""
-    pip, units = snippet("upgrade.md", "Upgrade", "pip install").splitlines()
-    installed.copy_sources(host.root / "srv/new")
-    chrooted(host.root, f"cd /srv/new; {pip}", PIP_CONSTRAINT="/srv/new/requirements.lock")
-    host.shell(f"{units} || false")
+    installed.prepare_upgrade(host)
+    host.shell(f"{installed.SWITCH.strip()} || false")
 
 
 def upgrade(host: Container) -> None:

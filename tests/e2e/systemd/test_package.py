@@ -4,6 +4,7 @@ The tests are the steps of one history, and run in order. `.ci/run release` runs
 """
 
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -72,6 +73,23 @@ def commits_in(text: str) -> str:
 
 def wait_for_value(host: Container) -> None:
     wait_for(lambda: host.shell("coordctl kv get hot/color || true").strip() == "red", "the stored value")
+
+
+@pytest.mark.parametrize(
+    ("replacement", "problem"),
+    [
+        ("true", "that file does not exist"),
+        ("ln -s /usr/bin/python3 {python}", "that is Python 3."),
+        ("install -m 700 {python}.kept {python}", "an ordinary user can't run it"),
+    ],
+)
+def test_host_without_the_interpreter_is_refused(site: Hosts, replacement: str, problem: str) -> None:
+    h1, python = site["h1"], Path(sys.executable).resolve()
+    h1.shell(f"mv {python} {python}.kept; {replacement.format(python=python)}")
+    printed = apt(h1, f"! {blocks()[0][1]}")
+    h1.shell(f"mv {python}.kept {python}")
+    assert f"at {python}, but {problem}" in printed
+    assert h1.shell("find /usr /etc -name '*coordd*'; getent passwd coordd || true").strip() == ""
 
 
 def test_installation_starts_and_enables_nothing(site: Hosts) -> None:
@@ -153,7 +171,7 @@ def test_install_units_names_no_build(site: Hosts) -> None:
 
 
 def test_units_stay_enabled_through_removal_and_reinstallation(site: Hosts) -> None:
-    """An upgrade of the distribution removes the package together with its Python."""
+    """An upgrade of the distribution can remove the package together with its Python."""
     h1 = site["h1"]
     h1.shell("systemctl enable coordd-backup.timer")
     apt(h1, "apt remove --yes coordd")

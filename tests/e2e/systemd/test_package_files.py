@@ -6,6 +6,7 @@ import importlib.metadata
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from packaging.utils import canonicalize_name
 
 from tests.e2e.systemd.installed import ROOT, copy_sources
 from tests.support.man import render, squeeze
+from tests.support.packages import copy_python, python_first
 
 pytestmark = [
     pytest.mark.extended,
@@ -27,7 +29,7 @@ SITE_PACKAGES = "usr/lib/coordd/package/lib/python*/site-packages"
 
 def build(clone: Path) -> Path:
     copy_sources(clone)
-    subprocess.run(["make", "deb"], cwd=clone, check=True)
+    subprocess.run(["make", "deb"], cwd=clone, env=os.environ | {"PATH": python_first()}, check=True)
     [package] = (clone / "dist").iterdir()
     return package
 
@@ -62,6 +64,20 @@ def test_lintian_reports_no_error_and_no_warning(package: Path) -> None:
 def test_package_depends_on_ca_certificates(package: Path) -> None:
     """An auth method needs them to fetch the keys of a public OIDC provider."""
     assert "ca-certificates" in output("dpkg-deb", "--field", package, "Depends").strip().split(", ")
+
+
+def test_package_links_to_the_resolved_interpreter(tree: Path) -> None:
+    assert (tree / "usr/lib/coordd/package/bin/python").readlink() == Path(sys.executable).resolve()
+
+
+def test_build_and_pip_refuse_an_interpreter_in_a_temporary_directory(tmp_path: Path) -> None:
+    (tmp_path / "usr/local/bin").mkdir(parents=True)
+    copy_python(tmp_path)
+    python = tmp_path / Path(sys.executable).resolve().relative_to("/")
+    for arguments in (["release", "deb"], ["release.interpreter"]):
+        done = subprocess.run([python, "-m", *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stdout) == (1, "")
+        assert f"the daemons can't use {python}: " in done.stderr
 
 
 def test_bundled_versions_are_those_of_the_lock_file(tree: Path) -> None:

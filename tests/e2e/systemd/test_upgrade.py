@@ -1,22 +1,26 @@
 """Upgrades the cluster of install.md from the last release by upgrade.md, while an application writes and resolves.
 
-The tests are the steps of one history, and run in order.
+The last release runs on the distribution's Python. The tests of the package are the steps of one history, and run in order.
 """
 
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd import setup_guide
+from tests.e2e.systemd import installed, setup_guide
 from tests.e2e.systemd.debian import NEW, OLD, apt, build_package, install_debian
 from tests.e2e.systemd.guide import NUMBERS, SERVERS, blocks_after
-from tests.e2e.systemd.installed import copy_sources
+from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.recovery_site import Site, new_site
 from tests.e2e.systemd.running_application import lines_of, next_write, start_application, writes
 from tests.support import released
+from tests.support.packages import DEBIAN_PYTHON, copy_python
 
 pytestmark = [
     pytest.mark.extended,
@@ -28,15 +32,16 @@ pytestmark = [
 ON_SERVER, ON_AGENT = blocks_after("upgrade.md", "Upgrade")[:2]
 QUESTIONS = ("key:report/a write", "key:other read", "service:web write", "acl read")
 NOT_LISTENING = "ConnectionRefusedError(111, 'Connection refused')"
+OLD_PYTHON, NEW_PYTHON = str(DEBIAN_PYTHON.resolve()), str(Path(sys.executable).resolve())
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     root, old, new = map(tmp_path_factory.mktemp, ("debian", "old", "new"))
-    install_debian(root)
+    install_debian(root, with_python=False)
     released.unpack(old)
     build_package(old, root, OLD)
-    copy_sources(new)
+    installed.copy_sources(new)
     build_package(new, root, NEW)
     with new_site(tmp_path_factory.mktemp("upgrade"), root, NUMBERS, OLD) as site:
         setup_guide.set_up(site.hosts)
@@ -56,20 +61,50 @@ def permissions(site: Site) -> dict[tuple[str, str], str]:
     }
 
 
+def daemon(host: Container) -> tuple[int, str]:
+    """Return the pid and the interpreter of the host's server or agent."""
+    pid = int(host.shell(f"systemctl show -P MainPID {'coordd' if host.name in SERVERS else 'coordd-agent'}"))
+    return pid, host.shell(f"readlink /proc/{pid}/exe").strip()
+
+
 def install(site: Site, build: str) -> None:
     """Run the guide's blocks on each host. Fail unless the daemon then runs that build, and serves."""
     for name, host in site.hosts.items():
         apt_install, restart = (ON_SERVER if name in SERVERS else ON_AGENT).split("\n", 1)
+        before = daemon(host)
         apt(host, apt_install.replace("apt install", "apt install --yes --allow-downgrades"), build)
+        assert daemon(host) == before
+        python = host.shell(f"ps -ww -o args= -p {before[0]}").split()[0]
+        assert host.shell(f"readlink -e {python}").strip() == before[1], "the running daemon keeps its build"
+        host.shell(f"{python} -c 'import coordd.server.main'")
         host.shell(restart)
-        unit = "coordd" if name in SERVERS else "coordd-agent"
-        program = host.shell(f"ps -ww -o args= -p $(systemctl show -P MainPID {unit})")
-        assert Path(host.shell("readlink -f /usr/lib/coordd/bin").strip()).parent.name in program
+        pid, interpreter = daemon(host)
+        assert host.shell("head -1 /usr/bin/coordd").strip().removeprefix("#!") in host.shell(f"ps -ww -o args= {pid}")
+        assert interpreter == (NEW_PYTHON if build == NEW else OLD_PYTHON)
         next_write(site)
     setup_guide.wait_for_voters(site.hosts["alpha"])
 
 
+def assert_no_write_or_answer_is_lost(site: Site) -> None:
+    next_write(site)
+    acknowledged = {write.key for write in writes(site)}
+    assert acknowledged <= set(site.hosts["alpha"].shell("coordctl kv list --keys report/").split())
+    assert set(lines_of(site, "answers")) - {NOT_LISTENING} == {site.hosts["h1"].address}, "web never left DNS"
+
+
+def test_host_without_the_new_python_keeps_the_last_release(site: Site) -> None:
+    beta = site.hosts["beta"]
+    state = "coordctl version; dpkg-query --show --showformat='${Status} ${Version}' coordd; ls /usr/lib/coordd/builds"
+    before = daemon(beta), beta.shell(state)
+    assert f"at {NEW_PYTHON}, but that file does not exist" in apt(beta, f"! {ON_SERVER.splitlines()[0]}")
+    assert (daemon(beta), beta.shell(state)) == before
+    beta.shell("systemctl restart coordd")
+    setup_guide.wait_for_voters(site.hosts["alpha"])
+
+
 def test_upgrade_and_rollback_change_no_permission(site: Site) -> None:
+    for host in site.hosts.values():
+        copy_python(host.root)
     before = permissions(site)
     assert set(before.values()) == {"0", "4"}
     site.hosts["alpha"].shell("coordctl backup save before-upgrade.snap")
@@ -79,10 +114,49 @@ def test_upgrade_and_rollback_change_no_permission(site: Site) -> None:
 
 
 def test_finalized_cluster_has_every_write_and_survives_a_reboot(site: Site) -> None:
-    alpha = site.hosts["alpha"]
-    alpha.shell("coordctl operator upgrade finalize")
-    next_write(site)
-    acknowledged = {write.key for write in writes(site)}
-    assert acknowledged <= set(alpha.shell("coordctl kv list --keys report/").split())
-    assert set(lines_of(site, "answers")) - {NOT_LISTENING} == {site.hosts["h1"].address}, "web never left DNS"
+    site.hosts["alpha"].shell("coordctl operator upgrade finalize")
+    assert_no_write_or_answer_is_lost(site)
     setup_guide.reboot(site.hosts)
+
+
+def switch(site: Site, commands: str, python: str) -> None:
+    """Switch each host with pip to another virtual environment. Fail unless its daemon then runs on that Python."""
+    for name, host in site.hosts.items():
+        before = daemon(host)
+        host.shell(f"{commands.strip()} || false")
+        assert daemon(host) == before
+        host.shell((ON_SERVER if name in SERVERS else ON_AGENT).split("\n", 1)[1])
+        assert daemon(host)[1] == python
+        next_write(site)
+    setup_guide.wait_for_voters(site.hosts["alpha"])
+
+
+def test_installation_with_pip_moves_to_the_new_python_and_back(tmp_path: Path) -> None:
+    with (
+        installed.programs(tmp_path / "released", released.LAST_RELEASE) as programs,
+        installed.installed_hosts(tmp_path / "hosts", programs, NUMBERS) as hosts,
+        ExitStack() as stack,
+    ):
+        site, (alpha, *others) = Site(tmp_path, programs, hosts, stack), hosts.values()
+        setup_guide.set_up(hosts)
+        start_application(site)
+        assert {daemon(host)[1] for host in hosts.values()} == {OLD_PYTHON}
+        before = permissions(site)
+
+        installed.prepare_upgrade(alpha)
+        [environment] = alpha.root.glob("opt/coordd-*")
+        for host in others:  # a copy takes less time than pip
+            subprocess.run(["cp", "--archive", environment, host.root / "opt"], check=True)
+        switch(site, installed.SWITCH, NEW_PYTHON)
+        switch(site, installed.SWITCH_BACK, OLD_PYTHON)
+        assert permissions(site) == before
+        switch(site, installed.SWITCH, NEW_PYTHON)
+
+        alpha.shell("coordctl operator upgrade finalize")
+        for host in hosts.values():
+            host.shell(f"{installed.CLEAN_UP.strip()} || false")
+            assert OLD_PYTHON not in host.shell("for pid in $(pgrep -u coordd); do readlink /proc/$pid/exe; done; :")
+            host.shell("ls /opt/coordd/share/coordd/grafana.json")
+        assert permissions(site) == before
+        assert_no_write_or_answer_is_lost(site)
+        setup_guide.reboot(hosts)
