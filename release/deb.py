@@ -222,7 +222,7 @@ def _fill(template: str, fields: Mapping[str, str]) -> str:
 
 
 def _compress(text: str) -> bytes:
-    return gzip.compress(text.encode(), mtime=0)
+    return gzip.compress(text.encode(), compresslevel=9, mtime=0)
 
 
 def _write(path: Path, content: str | bytes, mode: int = 0o644) -> None:

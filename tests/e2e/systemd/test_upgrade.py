@@ -44,10 +44,18 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     installed.copy_sources(new)
     build_package(new, root, NEW)
     with new_site(tmp_path_factory.mktemp("upgrade"), root, NUMBERS, OLD) as site:
-        setup_guide.set_up(site.hosts)
-        start_application(site)
+        set_up(site)
         yield site
     shutil.rmtree(root)
+
+
+def set_up(site: Site) -> None:
+    """Set up the cluster and the application, and give each server the management token, as cluster.md says."""
+    setup_guide.set_up(site.hosts)
+    for name in SERVERS[1:]:
+        shutil.copy(site.hosts["alpha"].root / "root/root.token", site.hosts[name].root / "root")
+        site.hosts[name].shell("export COORD_TOKEN_FILE=~/root.token")
+    start_application(site)
 
 
 def permissions(site: Site) -> dict[tuple[str, str], str]:
@@ -67,17 +75,22 @@ def daemon(host: Container) -> tuple[int, str]:
     return pid, host.shell(f"readlink /proc/{pid}/exe").strip()
 
 
+def restart(host: Container) -> None:
+    _, commands = (ON_SERVER if host.name in SERVERS else ON_AGENT).split("\n", 1)
+    host.shell(f"{commands.strip()} || false")  # the shell's trap ignores a failure before `&&`
+
+
 def install(site: Site, build: str) -> None:
     """Run the guide's blocks on each host. Fail unless the daemon then runs that build, and serves."""
     for name, host in site.hosts.items():
-        apt_install, restart = (ON_SERVER if name in SERVERS else ON_AGENT).split("\n", 1)
+        apt_install = (ON_SERVER if name in SERVERS else ON_AGENT).splitlines()[0]
         before = daemon(host)
         apt(host, apt_install.replace("apt install", "apt install --yes --allow-downgrades"), build)
         assert daemon(host) == before
         python = host.shell(f"ps -ww -o args= -p {before[0]}").split()[0]
         assert host.shell(f"readlink -e {python}").strip() == before[1], "the running daemon keeps its build"
         host.shell(f"{python} -c 'import coordd.server.main'")
-        host.shell(restart)
+        restart(host)
         pid, interpreter = daemon(host)
         assert host.shell("head -1 /usr/bin/coordd").strip().removeprefix("#!") in host.shell(f"ps -ww -o args= {pid}")
         assert interpreter == (NEW_PYTHON if build == NEW else OLD_PYTHON)
@@ -121,11 +134,11 @@ def test_finalized_cluster_has_every_write_and_survives_a_reboot(site: Site) -> 
 
 def switch(site: Site, commands: str, python: str) -> None:
     """Switch each host with pip to another virtual environment. Fail unless its daemon then runs on that Python."""
-    for name, host in site.hosts.items():
+    for host in site.hosts.values():
         before = daemon(host)
         host.shell(f"{commands.strip()} || false")
         assert daemon(host) == before
-        host.shell((ON_SERVER if name in SERVERS else ON_AGENT).split("\n", 1)[1])
+        restart(host)
         assert daemon(host)[1] == python
         next_write(site)
     setup_guide.wait_for_voters(site.hosts["alpha"])
@@ -138,8 +151,7 @@ def test_installation_with_pip_moves_to_the_new_python_and_back(tmp_path: Path) 
         ExitStack() as stack,
     ):
         site, (alpha, *others) = Site(tmp_path, programs, hosts, stack), hosts.values()
-        setup_guide.set_up(hosts)
-        start_application(site)
+        set_up(site)
         assert {daemon(host)[1] for host in hosts.values()} == {OLD_PYTHON}
         before = permissions(site)
 
