@@ -4,7 +4,6 @@ import json
 import re
 import shlex
 import shutil
-import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -41,8 +40,6 @@ def provider(hosts: Hosts, directory: Path) -> Iterator[None]:
         host.shell(f"echo {h1.address} h1 {id_provider.HOST} >> /etc/hosts")
         shutil.copyfile(certificate, host.root / "usr/local/share/ca-certificates/provider.crt")
         host.shell("update-ca-certificates")
-        # As docs/requirements.md says for a Python with its own list of CAs.
-        host.shell(f"ln -sf /etc/ssl/certs/ca-certificates.crt {ssl.get_default_verify_paths().openssl_cafile}")
     with subprocess.Popen(
         [*h1.network(), sys.executable, "-m", id_provider.__name__, certificate], cwd=ROOT
     ) as process:

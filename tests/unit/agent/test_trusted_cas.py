@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from coordd.access import trusted_cas
 from coordd.access.jwks import fetch_keys
 from coordd.access.key_sources import JWKS_URL, FetchError, KeySource
 from coordd.client import AsyncHttpClient, HttpClient, Tls
@@ -53,6 +54,23 @@ async def auth_method(port: int, ca: Path, name: str) -> None:
 async def test_client_trusts_any_ca_in_the_chain(connect: Connect, ca: str, cas: dict[str, Path]) -> None:
     server = issue(cas["own"].with_name("server.pem"), cas["own"], "localhost")
     assert await is_trusted(server, connect, cas[ca], "localhost") == (ca != "other")
+
+
+@pytest.mark.parametrize("variable", ["", "SSL_CERT_FILE", "SSL_CERT_DIR"])
+def test_system_cas_are_trusted_unless_a_variable_replaces_them(
+    variable: str, cas: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """OpenSSL's defaults are not the system's in a Python that brings its own OpenSSL."""
+    monkeypatch.setattr(trusted_cas, "_SYSTEM_BUNDLES", (str(cas["root"].with_name("absent")), str(cas["root"])))
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    if variable:
+        monkeypatch.setenv(variable, str(cas["root"].with_name("absent")))
+    loaded, expected = (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
+    trusted_cas.load_trusted_cas(loaded)
+    expected.load_verify_locations(cas["root"])
+    (root,) = expected.get_ca_certs(binary_form=True)
+    assert (root in loaded.get_ca_certs(binary_form=True)) == (not variable)
 
 
 @pytest.mark.parametrize("certified", ["web.example", "web.example.", "db.example"])
