@@ -1,6 +1,6 @@
 """Fuzz the parsers with atheris, and print each finding with the command that reproduces it.
 
-    pip install --target build/atheris atheris==3.0.0
+    pip install --target build/atheris atheris
     PYTHONPATH=build/atheris python -m tests.fuzz hcl dns-query --seconds 60 --jobs 2
 
 A later run continues from the corpus in `--directory`. Add each finding to `findings.py`.
