@@ -1,10 +1,9 @@
 """The private members of a client that caches and recipes use."""
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from coordd.client.token_rotation import TokenRotation
+from coordd.client.token_rotation import TokenRotation
 
 
 class ClientInternals(Protocol):

@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -44,6 +44,7 @@ from coordd.client.recipes.steps import Steps
 from coordd.client.recipes.transactions import transact
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import DEFAULT_TIMEOUT_S, clock
+from coordd.client.token_rotation import TokenRotation
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages import reasons
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
@@ -72,10 +73,6 @@ from coordd.messages.query import (
     Transacted,
 )
 from coordd.types import Index
-
-if TYPE_CHECKING:
-    from coordd.client.token_rotation import TokenRotation
-
 
 _MAX_PLAIN_LISTS = 16
 _POLL_S = 1.5
