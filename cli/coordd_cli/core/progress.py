@@ -13,14 +13,14 @@ import sys
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+
+import msgspec
 
 _REDRAW_S = 0.1
 _DEFAULT_COLUMNS = 80
 
 
-@dataclass
-class _Line:
+class _Line(msgspec.Struct):
     label: str = ""
     width: int = 0
     drawn_at: float = 0.0

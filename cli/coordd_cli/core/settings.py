@@ -24,6 +24,8 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from coordd.access.token_file import read_secret, secret_of
 from coordd.errors import ConfigError, DeniedError
 from coordd.processes.file_access import exists
@@ -77,8 +79,7 @@ class DamagedLoginError(DeniedError):
     """The file of a saved login has no token."""
 
 
-@dataclass(frozen=True)
-class Server:
+class Server(msgspec.Struct, frozen=True):
     """The address of a server, and the public key that the server must prove to have."""
 
     address: str

@@ -10,11 +10,9 @@ from coordd.errors import ConfigError
 from coordd.limits.reader import read_file
 from coordd.settings.config import EncodingError, decode_text
 
-_NAMED = re.compile(
-    r"""(?:^|[{,]) (?:[^\S\n]|["'])*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
-    (?: [\ \t]*+[:=][\ \t]*+ | [\ \t]++ ) ([^\s,}]+)""",
-    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
-)
+_NAMED = r"""(?imx)
+    (?:^|[{,]) (?:[^\S\n]|["'])*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
+    (?: [\ \t]*+[:=][\ \t]*+ | [\ \t]++ ) ([^\s,}]+)"""
 """Matches the secret in the output of `acl token create`, as a table or JSON, from coordd or
 Consul, and in a file of environment variables."""
 AROUND = "\"',;"
@@ -49,7 +47,7 @@ def secret_in(text: str) -> str:
     Raises: ValueError, with a message that the caller must prefix with the file name.
     """
     text = without_comments(text)
-    words = _NAMED.findall(text) or text.split()
+    words = re.findall(_NAMED, text) or text.split()
     secrets = {word.strip(AROUND) for word in words} - {""}
     if len(secrets) > 1:
         raise ValueError("holds more than one token")
@@ -65,4 +63,4 @@ def without_comments(text: str) -> str:
 
 def named_secrets(text: str) -> Iterator[re.Match[str]]:
     """Yield each secret that follows a known name. Group 1 is the secret, with any quotes."""
-    return _NAMED.finditer(text)
+    return re.finditer(_NAMED, text)

@@ -22,6 +22,7 @@ import msgspec
 from coordd import limits
 from coordd.errors import InvalidError
 from coordd.messages.command import Fence
+from coordd.messages.decoders import LazyDecoder
 from coordd.messages.entry import UNREADABLE
 
 _BINARY = (bytes, bytearray, memoryview)
@@ -184,7 +185,7 @@ def as_fence(name: str, value: object) -> Fence:
     raise wrong_type(name, "a Fence", value)
 
 
-def require_decodable(name: str, value: object, decoder: msgspec.msgpack.Decoder[Any]) -> None:
+def require_decodable(name: str, value: object, decoder: LazyDecoder[Any]) -> None:
     """Check a message that the caller has built, whose constructor checks no types."""
     try:
         decoder.decode(_encoder.encode(value))

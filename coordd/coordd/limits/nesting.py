@@ -16,14 +16,11 @@ _JSON_STRING = re.compile(rb'"[^"]*"?')
 _JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Turns each bracket into the signed byte by which it changes the depth."""
 _NO_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
-_TOML_TOKEN = re.compile(
-    r"""
+_TOML_LEXEME = r"""(?sx)
       "{3} (?: [^"\\]++ | \\.? | "(?!""))*+ "{0,5} | '{3} .*? (?: '{3,5} | \Z )
     | " (?: [^"\\\n]++ | \\.?)*+ "? | ' [^'\n]*+ '? | \# [^\n]*+
     | \w++ | [][{}=,.\n]
-    """,
-    re.VERBOSE | re.DOTALL,
-)
+    """
 _NUMBER_BOUND = 10**limits.NUMBER.size
 
 
@@ -62,7 +59,7 @@ def check_toml(text: str, limit: Limit) -> None:
     table = depth = 1
     opened: list[tuple[str, int]] = []  # each open bracket, with the depth inside it
     in_key = True
-    for match in _TOML_TOKEN.finditer(text):
+    for match in re.finditer(_TOML_LEXEME, text):
         lexeme = match[0]
         if lexeme == "." and in_key:
             depth += 1

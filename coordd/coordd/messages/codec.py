@@ -9,10 +9,11 @@ from coordd.errors import InvalidError, TransportError
 from coordd.messages import levels
 from coordd.messages.client import PROTOCOL_VERSION, PUSHED, Body, Error, Reply, ReplyBody, Request
 from coordd.messages.datacenter import Elsewhere
+from coordd.messages.decoders import LazyDecoder
 from coordd.messages.entry import UNREADABLE
-from coordd.messages.peer import Envelope, PeerMessage
 from coordd.messages.query import QueryResult
 from coordd.messages.reasons import UNREADABLE_REQUEST, reply_of
+lazy from coordd.messages.peer import Envelope, PeerMessage
 
 PEER_VERSION = 1
 MAX_FRAME_BYTES = 8 * 1024 * 1024
@@ -39,12 +40,12 @@ class _Versioned(Protocol):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_envelope = msgspec.msgpack.Decoder(Envelope)
-_request = msgspec.msgpack.Decoder(Request)
-_body: msgspec.msgpack.Decoder[Body] = msgspec.msgpack.Decoder(Body)
-_request_header = msgspec.msgpack.Decoder(_RequestHeader)
-_reply = msgspec.msgpack.Decoder(Reply)
-_reply_body: msgspec.msgpack.Decoder[ReplyBody] = msgspec.msgpack.Decoder(ReplyBody)
+_envelope: LazyDecoder[Envelope] = LazyDecoder(lambda: Envelope)
+_request: LazyDecoder[Request] = LazyDecoder(lambda: Request)
+_body: LazyDecoder[Body] = LazyDecoder(lambda: Body)
+_request_header: LazyDecoder[_RequestHeader] = LazyDecoder(lambda: _RequestHeader)
+_reply: LazyDecoder[Reply] = LazyDecoder(lambda: Reply)
+_reply_body: LazyDecoder[ReplyBody] = LazyDecoder(lambda: ReplyBody)
 
 
 def encode_peer(cluster_id: str, message: PeerMessage) -> bytes:
@@ -72,7 +73,7 @@ def decode_request(frame: bytes | memoryview) -> Request:
     return decode_request_with(_request, frame)
 
 
-def decode_request_with[R: _Versioned](decoder: msgspec.msgpack.Decoder[R], frame: bytes | memoryview) -> R:
+def decode_request_with[R: _Versioned](decoder: LazyDecoder[R], frame: bytes | memoryview) -> R:
     """Decode a request of the decoder's type. Raises: as `decode_request`."""
     try:
         request = decoder.decode(frame)

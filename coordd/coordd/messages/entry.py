@@ -15,6 +15,7 @@ from functools import partial
 
 import msgspec
 
+from coordd.messages.decoders import LazyDecoder
 from coordd.types import Configuration
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -32,7 +33,7 @@ COMMAND_BEGIN = _HEADER.size
 _AUTHOR_MARK = b"\xc1"
 """Encloses the author. No UTF-8 contains this byte and no msgpack begins with it, so a client's
 command can't supply an author."""
-_configuration_decoder = msgspec.msgpack.Decoder(Configuration)
+_configuration_decoder: LazyDecoder[Configuration] = LazyDecoder(lambda: Configuration)
 
 
 class CommandHeader(msgspec.Struct, frozen=True):

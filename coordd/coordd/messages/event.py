@@ -1,7 +1,7 @@
 """Events: short messages to all agents, or to those of some nodes or services."""
 
-import hashlib
 import uuid
+lazy import hashlib
 
 from coordd.messages.shapes import CommandOfLevel2, Row, Wire
 from coordd.types import Index

@@ -28,6 +28,7 @@ import msgspec
 
 from coordd.errors import TransportError
 from coordd.messages.client import PROTOCOL_VERSION, PUSHED, Request, Write
+from coordd.messages.decoders import LazyDecoder
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.shapes import Wire
 
@@ -77,7 +78,7 @@ class _BatchHeaders(Wire, frozen=True, tag="wb"):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(WriteBatch).decode
+_decoder: LazyDecoder[WriteBatch] = LazyDecoder(lambda: WriteBatch)
 
 
 def encode_batch(batch: WriteBatch) -> bytes:
@@ -98,7 +99,7 @@ def decode_batch(frame: bytes) -> WriteBatch:
     if len(frame) > MAX_FRAME_BYTES:
         raise TransportError(f"write batch has {len(frame)} bytes; the limit is {MAX_FRAME_BYTES}")
     try:
-        batch = _decode(frame)
+        batch = _decoder.decode(frame)
     except UNREADABLE as error:
         raise TransportError(f"unreadable write batch: {error}") from error
     if batch.version != PROTOCOL_VERSION:

@@ -29,10 +29,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
+
+import msgspec
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.settings.formats import SEED_ADDRESS, is_ip, is_srv_name, split_server_address
@@ -56,8 +57,7 @@ LookUp = Callable[[str], Sequence[str]]
 """Resolves an address to numeric addresses. It may block, and raises ConfigError."""
 
 
-@dataclass(slots=True)
-class _Name:
+class _Name(msgspec.Struct):
     addresses: tuple[str, ...] = ()
     chosen: int = 0
     """Position of the address to connect to."""

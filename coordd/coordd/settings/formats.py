@@ -1,13 +1,13 @@
 """String formats for settings: addresses, names and keys."""
 
-import dataclasses
 import ipaddress
 import re
 from collections.abc import Callable
 
+import msgspec
 
-@dataclasses.dataclass(frozen=True)
-class Format:
+
+class Format(msgspec.Struct, frozen=True):
     """A format that a string must match. `find_error` returns why a string is invalid, or None."""
 
     text: str
@@ -59,8 +59,7 @@ def raised_by(split: Callable[[str], object]) -> Callable[[str], str | None]:
 
 
 def _matches(pattern: str) -> Callable[[str], str | None]:
-    compiled = re.compile(pattern)
-    return lambda text: None if compiled.fullmatch(text) else "invalid format"
+    return lambda text: None if re.fullmatch(pattern, text) else "invalid format"
 
 
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"

@@ -26,9 +26,9 @@ import resource
 import threading
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
 
+import msgspec
 import zmq
 
 from coordd.transport import tcp
@@ -79,8 +79,7 @@ class Limits(NamedTuple):
         return self._replace(connections=max(1, total), connections_per_address=max(1, per_address))
 
 
-@dataclass(slots=True, eq=False)
-class _Connection:
+class _Connection(msgspec.Struct, eq=False):
     fd: int
     cookie: bytes
     host: str

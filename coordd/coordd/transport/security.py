@@ -16,11 +16,9 @@ first requests at once. Other servers never wait. The gate's thread also runs th
 """
 
 import contextlib
-import hmac
 import math
 import os
 import re
-import secrets
 import struct
 import threading
 import time
@@ -29,6 +27,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, TypeAlias
+lazy import hmac
+lazy import secrets
 
 import zmq
 from zmq.utils import z85
@@ -37,10 +37,10 @@ from coordd import limits
 from coordd.errors import ConfigError, TransportError
 from coordd.limits.reader import read_file, read_stream
 from coordd.processes.file_access import exists, exposure
-from coordd.settings.config import EncodingError, decode_text, parse_toml
 from coordd.transport.guard import Guard, Limits, OnDisconnect
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.sockets import Context, Socket
+lazy from coordd.settings.config import EncodingError, decode_text, parse_toml
 
 Domain: TypeAlias = Literal["raft", "client"]
 

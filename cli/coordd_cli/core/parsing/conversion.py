@@ -6,10 +6,10 @@ and has no setting against that. The import would make each command much slower.
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import typer
 from typer.core import TyperArgument, TyperOption
 
@@ -27,8 +27,7 @@ def convert_without_pydantic(parameter: TyperArgument | TyperOption) -> None:
     parameter.get_runtime_param = get_runtime_param  # type: ignore[method-assign]
 
 
-@dataclass(frozen=True)
-class _Conversion:
+class _Conversion(msgspec.Struct, frozen=True):
     """A replacement for typer's `RuntimeParam`."""
 
     convert: Callable[[Any], object]

@@ -58,6 +58,7 @@ from coordd.messages.command import (
     Step,
     command_decoder,
 )
+from coordd.messages.decoders import LazyDecoder
 from coordd.messages.key_versions import MAX_PAGE, KeyVersion, KeyVersions, ListVersions
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import (
@@ -78,7 +79,7 @@ _MAX_PLAIN_LISTS = 16
 _POLL_S = 1.5
 _MIN_WAIT_S = 0.001
 _BuildRead = Callable[..., ClientRequest[ReadResult]]
-_steps = msgspec.msgpack.Decoder(tuple[Step, ...])
+_steps: LazyDecoder[tuple[Step, ...]] = LazyDecoder(lambda: tuple[Step, ...])
 
 
 def _time_until(until: float) -> float:

@@ -7,9 +7,10 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
 from threading import Event
 from typing import Any, TypeAlias
+
+import msgspec
 
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
@@ -85,8 +86,7 @@ def notify(callback: Callable[[], None], name: str) -> None:
     start(callback, name)
 
 
-@dataclass(frozen=True)
-class CacheCallback:
+class CacheCallback(msgspec.Struct, frozen=True):
     """Marks the callback of a cache. It never waits for the application's callbacks, and logs its own errors."""
 
     receive: Callable[[View | CoorddError], None]

@@ -11,6 +11,8 @@ Under gevent, threads are greenlets, which do survive a fork. So background work
 subscription is then restarted in the child, by `LongPoll._resume_in_child`.
 """
 
+import _thread
+import logging  # noqa: F401  for the order of the at-fork hooks
 import os
 import threading
 from collections.abc import Callable
@@ -33,6 +35,9 @@ _abandoned: list[object] = []
 _mutexes: dict[int, threading.RLock] = {}
 _thread_process = ContextVar[int | None]("thread_process", default=None)
 """The process that has started the current thread, if this is a background thread of the library."""
+import_lock = _thread.RLock()
+"""Hold this while resolving a lazy import. A fork waits for it, because a child that inherits another thread's
+unfinished import deadlocks when it imports the same module. gevent does not patch this lock."""
 
 
 class InheritedThreadExit(BaseException):
@@ -125,4 +130,6 @@ def _notify_clients() -> None:
         client.after_fork()
 
 
+# `before` hooks run in reverse order. This one must precede logging's, whose lock an import needs for `getLogger`.
+os.register_at_fork(before=import_lock.acquire, after_in_parent=import_lock.release, after_in_child=import_lock.release)
 os.register_at_fork(after_in_child=_notify_clients)

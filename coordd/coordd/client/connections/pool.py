@@ -23,10 +23,10 @@ import atexit
 import math
 import os
 import socket
-import ssl
 import threading
 from contextlib import suppress
 from functools import partial
+lazy import ssl
 
 from coordd.client import settings
 from coordd.client.connections import forks
@@ -54,6 +54,9 @@ class Connection:
         self._thread = threading.get_native_id()
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket_class = socket.socket
+        self.closed_errors: tuple[type[OSError], ...] = (ConnectionError,)
+        """The errors of a send after the peer has closed the connection."""
+        self._blocking_errors: tuple[type[OSError], ...] = (BlockingIOError,)
         if self._is_green:
             forks.register(self)
 
@@ -92,11 +95,13 @@ class Connection:
         except OSError as error:
             if error.errno is None:
                 reraise_from_handler(error)
-            return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+            return isinstance(error, self._blocking_errors)
         return False
 
     def start_tls(self, context: ssl.SSLContext, server_name: str) -> ssl.SSLSocket:
         """Wrap the socket. The caller performs the handshake."""
+        self.closed_errors += (ssl.SSLEOFError,)
+        self._blocking_errors += (ssl.SSLWantReadError,)
         wrap = context.wrap_socket
         if self._is_green and not issubclass(type(context), ssl.SSLContext):
             # The context predates gevent's patch. A worker may lack the privileges to load its files again.

@@ -14,7 +14,8 @@ requests for the server list, without a token, until its answer admits it.
 
 import math
 from collections.abc import Mapping, Set
-from dataclasses import dataclass
+
+import msgspec
 
 from coordd.client.protocol.exchange import Exchange
 from coordd.client.protocol.servers import ServerList
@@ -30,8 +31,7 @@ Candidates = Mapping[str, Mapping[str, str]]
 """Other clusters by id, each with the servers that have reported it, as address → public key."""
 
 
-@dataclass(slots=True)
-class _Held:
+class _Held(msgspec.Struct):
     first_request: int
     """Replies with a lower id belong to requests from before the connection was held."""
     poll_at: float

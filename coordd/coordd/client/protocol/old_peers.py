@@ -6,7 +6,8 @@ answer during an outage, so the results are delivered if the probe fails or is l
 """
 
 import math
-from dataclasses import dataclass, field
+
+import msgspec
 
 from coordd.client.protocol.call_errors import too_old_error
 from coordd.client.protocol.exchange import Exchange
@@ -46,13 +47,12 @@ def waits_for_probe(body: Body) -> bool:
     return type(body) not in (ServersRequest, Keepalive, AgentBeat, RenewSession, UpdateTtlCheck)
 
 
-@dataclass(slots=True)
-class _Probe:
+class _Probe(msgspec.Struct):
     request: int
     late_at: float
     """From this time on, results are not withheld."""
     repeat_at: float
-    withheld: dict[int, tuple[float, ReplyBody]] = field(default_factory=dict)
+    withheld: dict[int, tuple[float, ReplyBody]] = msgspec.field(default_factory=dict)
     """Replies by request id, each with the time at which it is delivered anyway."""
 
 

@@ -15,7 +15,8 @@ time, or the second one is refused.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from coordd.client.protocol.exchange import Exchange
 from coordd.client.protocol.fleet import Fleet
@@ -33,8 +34,7 @@ _INTERVAL_S = 1.5
 """The minimum time between two races for one server. It grows with the fleet."""
 
 
-@dataclass(eq=False, slots=True)
-class _Race:
+class _Race(msgspec.Struct, eq=False):
     link: Link
     began_at: float
     received_bytes: int

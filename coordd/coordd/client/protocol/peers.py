@@ -2,8 +2,9 @@
 
 import enum
 import math
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
 
 from coordd.client.protocol.progress import Report
 from coordd.client.protocol.uploads import Uploads
@@ -20,8 +21,7 @@ class Origin(enum.IntEnum):
     LISTED = 4
 
 
-@dataclass(eq=False, slots=True)
-class Link:
+class Link(msgspec.Struct, eq=False):
     """The state of the connections to one server. It is replaced when the main connection is lost."""
 
     is_up: bool = False
@@ -37,7 +37,7 @@ class Link:
     ping: int = 0
     """The request id of the last ping on the main connection."""
     pinged_at: float = -math.inf
-    uploads: Uploads = field(default_factory=Uploads)
+    uploads: Uploads = msgspec.field(default_factory=Uploads)
     reads_batches: bool | None = None
     """`Servers.write_batches` of the reply with the list, False while that request is open, and otherwise None."""
 
@@ -60,11 +60,10 @@ class Link:
     """Since when the server has answered pings on the urgent connection while the main one was silent."""
 
 
-@dataclass(eq=False, slots=True)
-class Peer:
+class Peer(msgspec.Struct, eq=False):
     """All that a client knows about one server address."""
 
-    keys: dict[Origin, str] = field(default_factory=dict)
+    keys: dict[Origin, str] = msgspec.field(default_factory=dict)
     """The server's public key, according to each origin that has this address."""
     other_keys: tuple[str, ...] = ()
     """The keys to try in turn if the server rejects the first one."""
@@ -76,7 +75,7 @@ class Peer:
     """Since when a reply or the connection is overdue. Any sign of life ends that."""
     suspect_until: float = -math.inf
     """Until when other servers are preferred."""
-    link: Link = field(default_factory=Link)
+    link: Link = msgspec.field(default_factory=Link)
 
     @property
     def is_silent(self) -> bool:

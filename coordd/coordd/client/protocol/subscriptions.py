@@ -26,9 +26,9 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import cast
 
+import msgspec
 from msgspec.structs import replace
 
 from coordd.client.freshness import Freshness
@@ -50,8 +50,7 @@ def without_expiry[Q](query: Q) -> Q | KvGet:
     return KvGet(query.key) if isinstance(query, KvGet) else query
 
 
-@dataclass(eq=False, slots=True)
-class Subscription:
+class Subscription(msgspec.Struct, eq=False):
     """The state of one subscription. Only the core changes it. `context` belongs to the shell."""
 
     query: Query
@@ -87,11 +86,11 @@ class Subscription:
     sequence: int = 0
     """Number of the last delta from this server."""
     checkpoint: Checkpoint | None = None
-    assembler: Assembler = field(default_factory=Assembler)
+    assembler: Assembler = msgspec.field(default_factory=Assembler)
     filtered: bool = False
     changed: Index = 0
     """This and `filtered`: as in the last view that was assembled from deltas."""
-    freshness: Freshness = field(default_factory=lambda: Freshness(0.0))
+    freshness: Freshness = msgspec.field(default_factory=lambda: Freshness(0.0))
     """The age of the last view that was delivered."""
     has_view: bool = False
     """Whether this server has sent a complete view."""
@@ -106,7 +105,7 @@ class Subscription:
     """Supplies another token after a denial. None if the token must not be replaced."""
     denied: tuple[str, ...] = ()
     """The tokens that were denied since the last view."""
-    queued_at: deque[float] = field(default_factory=deque)
+    queued_at: deque[float] = msgspec.field(default_factory=deque)
     """The arrival times of the views that wait for their consumer. The shell maintains them."""
     confirmation: tuple[float, float] = -math.inf, 0.0
     """The last arguments of `confirm`. They apply in full once no view is queued."""
