@@ -1,7 +1,7 @@
 """The top-level commands of coordctl. `--help` and the shell list them without importing any.
 
-`--help` also prints the docstring of a function under `@command`. All verbs of a noun are imported
-together, so what only one of them needs is imported inside its function.
+`--help` also prints the docstring of a function under `@command`. Apart from `more_verbs`, the
+verbs of a noun are imported together, so what only one of them needs is imported inside its function.
 """
 
 from collections.abc import Mapping
@@ -13,6 +13,8 @@ class Entry(NamedTuple):
     """The module in `coordd_cli`, and the name of the function or noun there."""
     help: str
     """The first paragraph of the command's help. A function's docstring has any further paragraphs."""
+    more_verbs: str = ""
+    """A module that adds rarely used verbs to the noun. It is imported to list the verbs, or to find an unknown one."""
 
 
 GROUPS: Mapping[str, Mapping[str, Entry]] = {
@@ -29,7 +31,7 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         "setup": Entry("setup.commands.app", "Set up a production cluster, with one command on each host."),
     },
     "Keys and locks": {
-        "kv": Entry("keys.commands.sync.app", "Read and write keys."),
+        "kv": Entry("keys.commands.kv.app", "Read and write keys.", more_verbs="keys.commands.sync"),
         "txn": Entry(
             "keys.commands.txn.transact",
             "Change several things together, or nothing: coordctl txn 'if key limit 42' 'put limit 11' 'delete old'.",

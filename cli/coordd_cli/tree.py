@@ -24,6 +24,8 @@ from coordd_cli.core.parsing.command_groups import Noun, complete, explain_optio
 from coordd_cli.core.render import Renderer
 from coordd_cli.index import COMMANDS, GROUPS
 
+type _Builders = Mapping[str, Callable[[], typer_click.Command]]
+
 
 class CommandTree(Noun):
     """The command `coordctl` itself. It loads the others when they are used."""
@@ -83,26 +85,32 @@ def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
 
 
 class _LazyCommands(Mapping[str, typer_click.Command]):
-    """The subcommands of a command by name. Each is built on first access."""
+    """The subcommands of a command by name. Each is built on first access.
+    `load_all` returns the complete set if `builders` is only a part of it."""
 
-    def __init__(self, builders: Mapping[str, Callable[[], typer_click.Command]]) -> None:
-        self._builders = {name: cache(build) for name, build in builders.items()}
+    def __init__(self, builders: _Builders, load_all: Callable[[], _Builders] | None) -> None:
+        self._known = builders
+        self._all: Callable[[], _Builders] = cache(load_all) if load_all else lambda: builders
+        self._built: dict[str, typer_click.Command] = {}
 
     def __getitem__(self, name: str) -> typer_click.Command:
-        return self._builders[name]()
+        if name not in self._built:
+            self._built[name] = (self._known.get(name) or self._all()[name])()
+        return self._built[name]
 
     def __contains__(self, name: object) -> bool:
-        return name in self._builders
+        return name in self._known or name in self._all()
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._builders)
+        return iter(self._all())
 
     def __len__(self) -> int:
-        return len(self._builders)
+        return len(self._all())
 
 
-def _set_subcommands(noun: Noun, builders: Mapping[str, Callable[[], typer_click.Command]]) -> None:
-    noun.commands = cast(MutableMapping[str, typer_click.Command], _LazyCommands(builders))  # click only reads it
+def _set_subcommands(noun: Noun, builders: _Builders, load_all: Callable[[], _Builders] | None = None) -> None:
+    # click only reads the mapping.
+    noun.commands = cast(MutableMapping[str, typer_click.Command], _LazyCommands(builders, load_all))
 
 
 def _load(name: str) -> typer_click.Command:
@@ -111,7 +119,7 @@ def _load(name: str) -> typer_click.Command:
     module, _, member = entry.target.rpartition(".")
     target = getattr(import_module(f"coordd_cli.{module}"), member)
     if isinstance(target, typer.Typer):
-        return _build_noun(TyperInfo(target, name=name, help=entry.help))
+        return _build_noun(TyperInfo(target, name=name, help=entry.help), entry.more_verbs)
     return _build_verb(CommandInfo(name, callback=target, help=f"{entry.help}\n\n{getdoc(target) or ''}"))
 
 
@@ -121,20 +129,26 @@ def _build_verb(declared: CommandInfo) -> typer_click.Command:
     return _build_only_child(parent)
 
 
-def _build_noun(declared: TyperInfo) -> typer_click.Command:
+def _build_noun(declared: TyperInfo, more_verbs: str = "") -> typer_click.Command:
     """Build a noun, and leave its subcommands for later."""
-    assert declared.typer_instance is not None
-    verbs, nouns = declared.typer_instance.registered_commands, declared.typer_instance.registered_groups
+    app = declared.typer_instance
+    assert app is not None
     bare = copy(declared)
-    bare.typer_instance = copy(declared.typer_instance)
+    bare.typer_instance = copy(app)
     bare.typer_instance.registered_commands, bare.typer_instance.registered_groups = [], []
     parent = typer.Typer(rich_markup_mode=None)
     parent.registered_groups.append(bare)
     noun = _build_only_child(parent)
     assert isinstance(noun, Noun)
-    builders = {_name_of(verb): partial(_build_verb, verb) for verb in verbs}
-    _set_subcommands(noun, builders | {str(inner.name): partial(_build_noun, inner) for inner in nouns})
+    _set_subcommands(noun, _builders_of(app), partial(_builders_of, app, more_verbs))
     return noun
+
+
+def _builders_of(app: typer.Typer, more_verbs: str = "") -> _Builders:
+    if more_verbs:
+        import_module(f"coordd_cli.{more_verbs}")
+    verbs = {_name_of(verb): partial(_build_verb, verb) for verb in app.registered_commands}
+    return verbs | {str(inner.name): partial(_build_noun, inner) for inner in app.registered_groups}
 
 
 def _name_of(verb: CommandInfo) -> str:

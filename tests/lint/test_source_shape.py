@@ -124,6 +124,12 @@ def test_daemon_module_imports_no_optional_library(module: str) -> None:
     assert not loaded_by(module) & {"jwt", "lark", "rich", "sqlite_utils", "twisted"}
 
 
+@pytest.mark.parametrize("module", ["coordd.server.daemon", "coordd_agent.agent"])
+def test_daemon_module_loads_the_modules_that_clients_defer(module: str) -> None:
+    """A later import would fail after an upgrade of the package, or without a free file descriptor."""
+    assert {"hashlib", "hmac", "secrets", "coordd.settings.config"} <= loaded_by(module)
+
+
 def test_daemon_installs_signal_handlers_before_heavy_imports() -> None:
     """Until the handlers are installed, the SIGHUP of a log rotation kills the process."""
     loaded = loaded_by("coordd.server.main") | loaded_by("coordd_agent.main")

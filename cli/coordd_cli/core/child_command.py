@@ -6,6 +6,8 @@ import subprocess
 from collections.abc import Sequence
 from typing import Any
 
+from coordd.processes.guarded import in_shell
+
 
 def start(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a program with the options of `Popen`. Like execvp(3), pass a script without a #! line to
@@ -15,6 +17,4 @@ def start(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
-    from coordd.processes.guarded import in_shell
-
     return subprocess.Popen(in_shell(list(arguments)), **options)

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from importlib import import_module
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -66,6 +67,8 @@ class Link:
         self._resolved, self.is_provisional = _reachable(resolved, lasting)
         """`is_provisional`: no agent listened at the default socket. Only a running agent shows which
         socket is right, or that this user needs HTTP, so the link must be replaced once `agent_has_started`."""
+        if self.is_provisional:  # an upgrade may replace the package's files before the agent starts
+            import_module("coordd_cli.core.retrying_client")
         self.client = _client(self._resolved, retries_rate_limited=retries_rate_limited)
         self._local: Link | None = None
         self.filtered = False

@@ -826,6 +826,18 @@ def test_command_loads_no_other_command(server: SmallCluster, environment: Envir
     assert not loaded & {*UNNEEDED, "tomllib"}
 
 
+def test_kv_get_loads_no_rare_verb_and_no_openssl(agent: SmallCluster, environment: Environment) -> None:
+    _, loaded = loaded_by(*agent.option, "kv", "get", "a", environment=environment, check=False)
+    assert {name for name in loaded if name.startswith("coordd_cli.keys.commands.")} == {"coordd_cli.keys.commands.kv"}
+    assert "coordd.client.blocking" in loaded
+    assert not loaded & {"ssl", "hashlib", "hmac", "coordd.messages.peer", "coordd.client.http_client"}
+
+
+def test_rare_verb_is_listed_and_suggested(environment: Environment) -> None:
+    assert " history " in coordctl("kv", "--help", environment=environment).stdout
+    assert "Did you mean 'history'?" in coordctl("kv", "histroy", environment=environment).stderr
+
+
 @pytest.mark.parametrize(
     "command", ["kv get a", "kv put a b --cas 0 --ttl 1m", "lock a --limit 2 -- true", "services list", "kv get --help"]
 )
@@ -853,7 +865,7 @@ def test_command_over_http_loads_no_zeromq(environment: Environment, command: st
             check=False,
         )
     assert "coordd.client.http_client" in loaded
-    assert not loaded & {*UNNEEDED, "zmq", "coordd.client.protocol.core"}
+    assert not loaded & {*UNNEEDED, "zmq", "ssl", "coordd.client.protocol.core"}
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:
