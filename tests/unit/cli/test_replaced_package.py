@@ -11,7 +11,7 @@ import pytest
 from coordd.client import Client
 from coordd.processes.children import program
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.cli.locks.test_guard import install, start
+from tests.unit.cli.real_processes import install, start
 from tests.unit.cli.small_cluster import SmallCluster
 
 pytestmark = pytest.mark.processes

@@ -13,8 +13,6 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-import coordd
-import coordd_cli
 from coordd.client import Client
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes import guarded
@@ -23,6 +21,7 @@ from coordd.processes.guarded import FORWARD_DELAY_S, SignalFilter
 from tests.support import waiting
 from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S
+from tests.unit.cli.real_processes import install, start
 from tests.unit.cli.small_cluster import SmallCluster
 
 pytestmark = pytest.mark.processes
@@ -51,18 +50,6 @@ def client(server: SmallCluster) -> Iterator[Client]:
         yield opened
 
 
-def start(
-    cleanup: ExitStack, command: list[str], environment: dict[str, str] | None = None, descriptors: tuple[int, ...] = ()
-) -> subprocess.Popen[str]:
-    pipe = subprocess.PIPE
-    process = subprocess.Popen(
-        command, env=environment, stdout=pipe, stderr=pipe, text=True, pass_fds=descriptors, process_group=0
-    )
-    cleanup.enter_context(process)
-    cleanup.callback(process.kill)
-    return process
-
-
 def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
@@ -74,13 +61,6 @@ def wait_for_waiter(client: Client) -> None:
         return isinstance(result, Locks) and any(lock.waiters for lock in result.locks)
 
     wait_for("a waiter", is_queued, 60)
-
-
-def install(directory: Path) -> Path:
-    """Copy both packages next to each other, as pip installs them."""
-    for package in (coordd, coordd_cli):
-        shutil.copytree(package.__path__[0], directory / package.__name__)
-    return directory
 
 
 @pytest.mark.parametrize(
