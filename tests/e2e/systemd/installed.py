@@ -47,9 +47,10 @@ def prepare_upgrade(host: Container) -> None:
 
 def _run_in_clone(root: Path, clone: str, lines: str) -> None:
     """Run the manual's commands with a Python that root reaches through its home directory, as with pyenv."""
-    (shims := root / "root/shims").mkdir(exist_ok=True)
+    in_home = Path("~root/shims").expanduser()
+    (shims := root / in_home.relative_to("/")).mkdir(exist_ok=True)
     (shims / "python{}.{}".format(*sys.version_info)).symlink_to(Path(sys.executable).resolve())
-    chrooted(root, f"cd {clone}\n{lines}", PATH=f"/root/shims:{PATH}", PIP_CONSTRAINT=f"{clone}/requirements.lock")
+    chrooted(root, f"cd {clone}\n{lines}", PATH=f"{in_home}:{PATH}", PIP_CONSTRAINT=f"{clone}/requirements.lock")
     shutil.rmtree(shims)
 
 
