@@ -19,7 +19,7 @@ from coordd.raft.replica import Replica
 from coordd.state.file.checkpoint import log_bytes, pending_growth
 from coordd.state.machine import Applier, StateView
 from coordd.storage.reserve import Reserve
-from coordd.types import ServerId
+from coordd.types import ServerId, Term
 
 
 def without_space(message: HeartbeatResponse) -> HeartbeatResponse:
@@ -107,7 +107,7 @@ class RoomReports:
         self._clock = clock
         self._reported: dict[ServerId, int] = {}
         self.own: int | None = None
-        self._volumes: dict[ServerId, int] = {}
+        self._volumes: dict[ServerId, tuple[Term, int]] = {}
         self.own_volume = 0
 
     def stamped(self, message: HeartbeatResponse) -> HeartbeatResponse:
@@ -116,15 +116,17 @@ class RoomReports:
     def record(self, message: RaftMessage) -> None:
         if isinstance(message, HeartbeatResponse):
             self._reported[message.sender] = sys.maxsize if message.room is None else message.room
-            self._volumes[message.sender] = message.volume
+            self._volumes[message.sender] = message.term, message.volume
 
     def keep_only(self, members: Container[ServerId]) -> None:
         self._reported = {server: room for server, room in self._reported.items() if server in members}
         self._volumes = {server: volume for server, volume in self._volumes.items() if server in members}
 
     def smallest_volume(self) -> int:
-        """Return the smallest known size of a voter's volume in bytes, or 0 if none is known."""
-        reported = (self._volumes.get(server, 0) for voters in self._replica.voter_sets for server in voters)
+        """Return the smallest known size of a voter's volume in bytes, or 0 if none is known. Reports of
+        earlier terms don't count, because a volume may have been enlarged under another leader."""
+        current = {server: size for server, (term, size) in self._volumes.items() if term == self._replica.term}
+        reported = (current.get(server, 0) for voters in self._replica.voter_sets for server in voters)
         return min(filter(None, (self.own_volume, *reported)), default=0)
 
     def of_quorum(self) -> int:

@@ -55,9 +55,10 @@ def due_commands(state: StateView, volume: int, term: Term, time: int, *, is_sho
     if history.keep_bytes == _DEFAULT.keep_bytes and not _fits(history.keep_bytes, volume):
         return [SetHistory(True, history.keep_ms, _lowered_default(volume))]
     excess = history.bytes - _max_bytes(history, volume, state.max_history_allowance, is_short=is_short)
+    before = time - retention.compacted_lifetime_ns(history)
     # Only the events before the compacted revision are dropped early, so those of the newest revision never are.
-    if excess > 0 and history.begins < history.revision:
-        oldest = state.oldest_events(time - retention.compacted_lifetime_ns(history), excess)
+    if excess > 0 and state.oldest_events(before, 1).revision < history.revision:
+        oldest = state.oldest_events(before, excess)
         return _dropping(history, term, min(oldest.revision + 1, history.revision), oldest.cleanups)
     if is_short and history.bytes > retention.MIN_BYTES:
         oldest = state.oldest_events(time - history.keep_ms * 10**6, history.bytes)

@@ -85,6 +85,19 @@ def test_existing_size_is_lowered_only_if_it_is_the_default(
     server.write_all(SetHistory(True, 8_000, after * MIB))
 
 
+def test_volume_reported_in_an_earlier_term_is_ignored(
+    server: RequestHarness, set_volumes: SetVolumes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The followers' volumes may have been enlarged under another leader, which has then failed."""
+    respond, failed = harness.agreeing_response, server.peers[0]
+    set_volumes(1000, 96)
+    server.depose()
+    monkeypatch.setattr(harness, "agreeing_response", lambda sent: None if sent.receiver == failed else respond(sent))
+    server.become_leader()
+    server.write_all(SetHistory())
+    assert history(server).keep_bytes == 64 * MIB
+
+
 def test_explicit_size_that_does_not_fit_is_refused(server: RequestHarness, set_volumes: SetVolumes) -> None:
     set_volumes(96)
     for first_use in (False, True):
@@ -124,11 +137,14 @@ def test_allowance_is_trimmed_on_a_small_volume(
     assert server.last_index <= before + 1, "only a note of the clock may follow"
 
 
-def test_one_large_deletion_causes_no_endless_cleanups(server: RequestHarness, set_volumes: SetVolumes) -> None:
+@pytest.mark.parametrize("other_entries", [0, 1])
+def test_one_large_deletion_causes_no_endless_cleanups(
+    server: RequestHarness, set_volumes: SetVolumes, other_entries: int
+) -> None:
     set_volumes(24)
     start_minute(server)
     server.write_all(SetHistory(True, 3_600_000, 2 * MIB), *(c.KvPut(f"k/{n}", bytes(MIB // 4)) for n in range(40)))
-    server.write_all(c.KvDeleteTree("k/"))
+    server.write_all(*[c.KvDelete("missing")] * other_entries, c.KvDeleteTree("k/"))
     server.advance(75)
     before = server.last_index
     server.advance(2)
