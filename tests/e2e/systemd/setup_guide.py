@@ -43,7 +43,8 @@ def run(host: Container, command: str, ticket: str = "", status: int = 0) -> str
 
 def result(host: Container, command: str, ticket: str = "") -> dict[str, Any]:
     printed = run(host, f"{command} -o json", ticket)
-    return dict(json.loads(printed[printed.index("{\n") :]))
+    lines = printed.splitlines()
+    return dict(json.loads("".join(lines[lines.index("{") :])))
 
 
 def run_interrupted(host: Container, command: str) -> list[str]:

@@ -283,7 +283,8 @@ def test_switch_by_the_guide(site: Site) -> None:
     site.on(BUSY, f"systemctl start {consul_workload.UNITS}")
     print(f"\nwriters stopped for {time.time() - began:.0f} s")
     printed = finish(alpha)
-    outcome = json.loads(printed[printed.index("{\n") :])
+    lines = printed.splitlines()
+    outcome = json.loads("".join(lines[lines.index("{") :]))
     assert (outcome["missing_agents"], outcome["unhealthy"]) == ([DOWN], [])
     consul_site.wait_for_workload(hosts)
     for name in (*SERVERS, *CLIENTS):
