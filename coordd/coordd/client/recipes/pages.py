@@ -24,8 +24,8 @@ neither pass gives a snapshot, the read fails. Only a `stale` read returns the l
 
 A filtered list that spans groups has no version. A `default` read of it needs two equal passes.
 
-Lists that span Raft groups are routed as described in `routing.py`. Any other list is no snapshot
-if it has several pages.
+Lists that span Raft groups are routed as described in `routing.py`. Any other list is not a
+snapshot if it has several pages.
 
 **A filtered page's index follows only that page.** The lowest index would hide a change from a
 blocking query. The highest may be newer than the pages before it, so it is valid only for a later
