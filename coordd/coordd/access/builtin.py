@@ -2,6 +2,7 @@
 policies."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -26,6 +27,17 @@ keys."""
 JOIN, JOIN_ONCE = "builtin/join", "builtin/join-once"
 """The `method` of tokens that can only be used to create the token of a new agent. Those of the
 second kind can do so once."""
+
+NAMED = "builtin/named"
+"""The `method` of named tokens, whose description is their name."""
+
+_TOKEN_NAME = re.compile(r"(?![0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$)[a-z0-9][a-z0-9_-]{0,62}")
+TOKEN_NAME_RULE = "up to 63 lowercase letters, digits, '-' and '_', beginning with a letter or digit, and neither 'anonymous' nor a UUID"
+
+
+def is_token_name(name: str) -> bool:
+    """Return whether a token may have this name. No name can be mistaken for an accessor."""
+    return name != ANONYMOUS and _TOKEN_NAME.fullmatch(name) is not None
 
 
 class BuiltinPolicy(NamedTuple):
