@@ -20,9 +20,31 @@ from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-__all__ = ["START_TIMEOUT_S", "Deployment", "deployment", "request", "request_json", "retry_until"]
+__all__ = ["START_TIMEOUT_S", "Access", "Deployment", "deployment", "request", "request_json", "retry_until"]
 
 START_TIMEOUT_S = 5 * TIMEOUT_S
+
+
+class Access:
+    """Enables access control in a cluster, which then denies everything by default."""
+
+    def __init__(self, cluster: ServerCluster) -> None:
+        self._cluster, self._root = cluster, cluster.directory / "root.token"
+        run_coordctl(cluster, "acl", "bootstrap", "--out", self._root)
+        self.root_token = self._root.read_text().strip()
+        self.coordctl("acl", "join-token", "--out", join := cluster.directory / "join.token")
+        self.enrolment = f'join_token_file = "{join}"'
+        """The setting with which an agent gets its token."""
+
+    def coordctl(self, *arguments: str | Path) -> str:
+        return run_coordctl(self._cluster, "--token-file", self._root, *arguments)
+
+    def sync(self, declarations: str, *options: str) -> dict[str, str]:
+        """Apply one file with `acl sync`, and return the secrets of the new tokens by name."""
+        with tempfile.TemporaryDirectory() as name:
+            Path(name, "site.toml").write_text(declarations)
+            self.coordctl("acl", "sync", name, "--apply", "--secrets", name, *options)
+            return {file.stem: file.read_text().strip() for file in Path(name).glob("*.token")}
 
 
 class Deployment:
@@ -52,12 +74,10 @@ class Deployment:
         self._start_agent()
 
     def _enable_access_control(self) -> str:
-        """Deny everything by default, and return the agent's setting for its join token."""
-        root, join = self.work_dir / "root.token", self.work_dir / "join.token"
-        run_coordctl(self.cluster, "acl", "bootstrap", "--out", root)
-        run_coordctl(self.cluster, "--token-file", root, "acl", "join-token", "--out", join)
-        self.root_token = root.read_text().strip()
-        return f'join_token_file = "{join}"'
+        """Return the agent's setting for its join token."""
+        self.access = Access(self.cluster)
+        self.root_token = self.access.root_token
+        return self.access.enrolment
 
     def start(self, name: str, command: Sequence[str | Path], **environment: str) -> subprocess.Popen[bytes]:
         """Start a program in its own process group. Its output goes to `NAME.log`."""

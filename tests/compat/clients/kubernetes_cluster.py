@@ -74,7 +74,7 @@ STORAGE_ERRORS = (
 STORAGE_POLICY = """
 key_prefix "/registry/" { policy = "write" }
 key "compact_rev_key" { policy = "write" }
-session_prefix "" { policy = "write" }
+session "@own" { policy = "write" }
 operator = "write"
 """
 AGENT_POLICY = 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }'

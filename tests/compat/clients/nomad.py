@@ -1,14 +1,20 @@
 """Nomad with access control and workload identities, as `nomad setup consul` configures them.
 
 A job registers a service and renders a key, each with a token from its own login. Then Nomad's
-signing key is rotated, coordd's leader and agent are killed, and a second job must log in too.
+signing key is rotated, coordd's leader and agent are killed, and a second job must log in too. Last, the
+recipe of docs/teams.md replaces that configuration, and confines a job to its team.
 """
 
 import os
+import re
 import shutil
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from coordd.client import HttpClient
+from coordd.errors import DeniedError
 from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment, request, request_json, retry_until
 from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
@@ -16,6 +22,7 @@ from tests.support.ports import own_ports
 __all__ = ["run"]
 
 PACKAGE = "nomad=1.11.3"
+GUIDE = Path(__file__).parents[3] / "docs" / "teams.md"
 _NOBODY = 65534
 AGENT_RULES = """
 agent_prefix ""   { policy = "read" }
@@ -94,6 +101,32 @@ job "%(name)s" {
   }
 }
 """
+TEAM_JOB = """
+job "%(service)s" {
+  namespace = "shop"
+  group "main" {
+    restart { attempts = 0 }
+    reschedule {
+      attempts = 0
+      unlimited = false
+    }
+    service { name = "%(service)s" }
+    task "main" {
+      driver = "raw_exec"
+      consul {}
+      config {
+        command = "/bin/sh"
+        args = ["-c", "printenv CONSUL_TOKEN > %(directory)s/%(service)s.token; exec sleep 3600"]
+      }
+      resources {
+        cpu = 10
+        memory = 32
+      }
+    }
+  }
+}
+"""
+TEAMS = '[team.shop]\n[team.pay]\n[policy.nomad-agent]\nrules = """%s"""\n'
 
 
 class Nomad:
@@ -160,7 +193,32 @@ def run() -> bool:
         retry_until(lambda: not _call(coordd, "GET", "catalog/service/last"), "the service to be deregistered")
         retry_until(lambda: (["last"], []) not in _logins(coordd), "the service's logout")
         print("Nomad: three jobs logged in, before and after a key rotation and a leader change")
+        _confine_to_team(coordd, nomad)
     return True
+
+
+def _confine_to_team(coordd: Deployment, nomad: Nomad) -> None:
+    recipe = GUIDE.read_text().partition("```toml\n")[2].partition("```")[0]
+    recipe = recipe.replace("https://nomad.example.com:4646", nomad.url)
+    assert "example.com" not in recipe
+    coordd.access.sync(TEAMS % AGENT_RULES + recipe, "--prune")
+    request("PUT", f"{coordd.agent.http}/v1/kv/pay/password", b"secret", {"X-Consul-Token": coordd.root_token})
+    nomad.cli("namespace", "apply", "shop")
+    for service in ("pay-api", "shop-api"):
+        (job := nomad.directory / "team.hcl").write_text(TEAM_JOB % {"service": service, "directory": nomad.directory})
+        nomad.cli("job", "run", "-detach", job)
+    retry_until(lambda: _call(coordd, "GET", "catalog/service/shop-api"), "the team's service")
+    log = coordd.work_dir / "nomad.log"
+    retry_until(lambda: re.search(r"403.*service:write.*pay-api", log.read_text()), "the denial of the other service")
+    assert not _call(coordd, "GET", "catalog/service/pay-api")
+
+    token = retry_until(lambda: (nomad.directory / "shop-api.token").read_text().strip(), "the task's token")
+    with HttpClient(coordd.agent.http, token=token) as task:
+        with task.lock("shop/report"):
+            assert task.kv_put("shop/report/done", "1")
+        with pytest.raises(DeniedError):
+            task.kv_get("pay/password")
+    print("Nomad: a team's job takes its own lock, and neither reads nor announces anything of another team")
 
 
 def _call(coordd: Deployment, method: str, path: str, document: object = None) -> Any:

@@ -2,7 +2,7 @@
 
 Each PostgreSQL host has an agent, and coordd has three servers. Killing coordd's leader changes nothing. When the
 primary is cut off from its agent, the replica takes over. A switchover reverses that, and the replica takes over
-again when the primary's host fails.
+again when the primary's host fails. On Consul's API, Patroni has only the policy of a team (docs/teams.md).
 
 PostgreSQL comes from Debian's package `postgresql`. It refuses to run as root, so root runs it as the package's
 user.
@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from tests.compat.clients.deployment import Access, request_json
 from tests.compat.clients.tcp_proxy import Link
 from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
@@ -37,14 +38,15 @@ PACKAGES = ("patroni[etcd3]==4.1.5", "psycopg2-binary")
 ACCOUNT = "postgres" if os.geteuid() == 0 else None
 START_S, FAILOVER_S = 120.0, 90.0
 WRITER = Path(__file__).parent / "plugins" / "postgres_writer.py"
+TEAM = '[team.pg]\n[token.patroni]\npolicies = ["team-pg"]'
 PASSWORD = {"username": "postgres", "password": "secret"}
 
 
 class _Api(NamedTuple):
     """One of the agent's APIs, as Patroni uses it."""
 
-    settings: Callable[[int], dict[str, Any]]
-    """Returns Patroni's settings for a local port."""
+    settings: Callable[[int, str], dict[str, Any]]
+    """Returns Patroni's settings for a local port and a token."""
     roles: Callable[[_Node], dict[str, str]]
     """Returns the roles of the healthy members, as a node sees them."""
     is_etcd: bool = False
@@ -53,9 +55,12 @@ class _Api(NamedTuple):
 class _Node:
     """A host with an agent, Patroni, PostgreSQL, and a client that writes continuously."""
 
-    def __init__(self, name: str, directory: Path, cluster: ServerCluster, api: _Api) -> None:
-        self.name = name
+    def __init__(
+        self, name: str, directory: Path, cluster: ServerCluster, api: _Api, enrolment: str, token: str
+    ) -> None:
+        self.name, self.token = name, token
         self.agent = AgentProcess(cluster, name)
+        self.agent.configure(enrolment)
         port = self.agent.http_port
         if api.is_etcd:
             (port,) = own_ports(1)
@@ -69,10 +74,11 @@ class _Node:
         self.port, self.rest = own_ports(2)
         data = self._directory / "data"
         config = {
+            "namespace": "pg/",
             "scope": "pg",
             "name": name,
             "restapi": {"listen": f"127.0.0.1:{self.rest}", "connect_address": f"127.0.0.1:{self.rest}"},
-            **api.settings(self.link.port),
+            **api.settings(self.link.port, token),
             "bootstrap": {
                 "dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"encoding": "UTF8"}, "data-checksums"],
@@ -149,9 +155,12 @@ class _Node:
 
 
 def run() -> bool:
-    consul = _Api(lambda port: {"consul": {"host": f"127.0.0.1:{port}", "register_service": True}}, _registered)
+    consul = _Api(
+        lambda port, token: {"consul": {"host": f"127.0.0.1:{port}", "token": token, "register_service": True}},
+        _registered,
+    )
     # Without `use_proxies`, Patroni would switch to the agent's own address and bypass the proxy.
-    etcd3 = _Api(lambda port: {"etcd3": {"host": f"127.0.0.1:{port}", "use_proxies": True}}, _members, is_etcd=True)
+    etcd3 = _Api(lambda port, _: {"etcd3": {"host": f"127.0.0.1:{port}", "use_proxies": True}}, _members, is_etcd=True)
     return all(_run(api) for api in (consul, etcd3))
 
 
@@ -164,9 +173,13 @@ def _run(api: _Api) -> bool:
         shutil.copytree(libraries("patroni", *PACKAGES), directory / "libraries")
         with ServerCluster(directory / "servers") as cluster:
             cluster.bootstrap()
+            root = enrolment = token = ""
+            if not api.is_etcd:
+                access = Access(cluster)
+                root, enrolment, token = access.root_token, access.enrolment, access.sync(TEAM)["patroni"]
             try:
-                nodes += [_Node("a", directory, cluster, api), _Node("b", directory, cluster, api)]
-                _fail_over(cluster, nodes[0], nodes[1], api.roles)
+                nodes += [_Node(name, directory, cluster, api, enrolment, token) for name in "ab"]
+                _fail_over(cluster, root, nodes[0], nodes[1], api.roles)
             finally:
                 for node in nodes:
                     node.close()
@@ -179,15 +192,17 @@ def _run(api: _Api) -> bool:
     return True
 
 
-def _fail_over(cluster: ServerCluster, first: _Node, second: _Node, roles: Callable[[_Node], dict[str, str]]) -> None:
+def _fail_over(
+    cluster: ServerCluster, root: str, first: _Node, second: _Node, roles: Callable[[_Node], dict[str, str]]
+) -> None:
     first.start()
     wait_for(lambda: bool(first.writes()), "the first accepts writes", timeout_s=START_S)
     second.start()
     wait_for(lambda: roles(first).get("b") == "replica", "the second follows", timeout_s=START_S)
 
-    leader = cluster.leader()
+    leader = cluster.leader(root)
     leader.kill()
-    cluster.leader()
+    cluster.leader(root)
     leader.start()
     seen = len(first.writes())
     wait_for(
@@ -218,8 +233,9 @@ def _fail_over(cluster: ServerCluster, first: _Node, second: _Node, roles: Calla
 
 def _registered(node: _Node) -> dict[str, str]:
     """Return the roles of the healthy instances of Patroni's service, from this node's agent."""
-    with urllib.request.urlopen(f"{node.agent.http}/v1/health/service/pg?passing", timeout=START_S) as reply:
-        entries = json.load(reply)
+    entries = request_json(
+        "GET", f"{node.agent.http}/v1/health/service/pg?passing", None, {"X-Consul-Token": node.token}
+    )
     return {entry["Service"]["ID"].rpartition("/")[2]: entry["Service"]["Tags"][0] for entry in entries}
 
 

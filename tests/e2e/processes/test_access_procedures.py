@@ -40,13 +40,13 @@ def test_lost_management_token_is_replaced(manual: ManualCluster) -> None:
 def test_policy_is_previewed_and_explained(manual: ManualCluster) -> None:
     section, accessor = ("access.md", "Preview and debug policies"), steps.accessor_of(manual, manual.report_token)
     assert accessor in manual.shell(snippet(*section))
-    assert 'key_prefix "report/"' in manual.shell(snippet(*section, "acl why").replace("ACCESSOR", accessor))
+    assert 'key_prefix "report/"' in manual.shell(snippet(*section, "acl why"))
     manual.assert_works()
 
 
 def test_changed_token_keeps_its_policy(manual: ManualCluster) -> None:
     accessor = steps.accessor_of(manual, manual.report_token)
-    manual.shell(snippet("access.md", "Change a token").replace("ACCESSOR", accessor))
+    manual.shell(snippet("access.md", "Change a token"))
     manual.shell(f"coordctl acl why {accessor} key:report/today write")
 
 
@@ -80,19 +80,21 @@ def test_root_takes_a_service_and_its_host_out_of_dns_without_a_token(manual: Ma
 @pytest.mark.needs("curl")
 def test_role_and_jwt_login_grant_their_policy(manual: ManualCluster, tmp_path: Path) -> None:
     host, signer = manual.agents[0], Signer("ci")
-    steps.create_admin_token(manual)
-    of_role = secret_in(manual.shell(snippet("access.md", "Roles"), host))
+    manual.shell(snippet("access.md", "Roles"))
+    of_role = (manual.directory / "tokens/carol.token").read_text().strip()
     (tmp_path / "provider").mkdir()
     with identity_provider(tmp_path / "provider") as provider:
         provider.routes[DISCOVERY_PATH] = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
         provider.routes["/keys"] = jwks(signer)
         manual.placeholders |= {
-            '"https://gitlab.example.com"': f'"{provider.url}", "OIDCDiscoveryCACert": {json.dumps(provider.ca_cert)}',
+            '"https://gitlab.example.com"': f'"{provider.url}"\nconfig.OIDCDiscoveryCACert = {json.dumps(provider.ca_cert)}',
             "$JWT": signer.token(iss=provider.url, aud="coordd", namespace_path="web"),
         }
         commands = snippet("access.md", "Log in with a JWT")
         assert re.findall(r"https://[\w.]+", commands) == ["https://gitlab.example.com"]
-        (of_login,) = re.findall(r'"SecretID":"(.+?)"', manual.shell(commands, host))
+        manual.shell(commands)
+        log_in = snippet("access.md", "Log in with a JWT", "curl")
+        (of_login,) = re.findall(r'"SecretID":"(.+?)"', manual.shell(log_in, host))
     for secret in (of_role, of_login):
         manual.shell(f"COORD_TOKEN={secret} coordctl kv put report/today done", host)
         manual.shell(f"COORD_TOKEN={secret} coordctl kv put other done", host, status=4)

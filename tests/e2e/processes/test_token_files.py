@@ -13,7 +13,6 @@ import pytest
 from coordd.client import Client, KvGet, connect, connect_async
 from coordd.messages.query import ListLocks
 from coordd.processes.children import clean_environment
-from tests.e2e.manual import steps
 from tests.e2e.manual.cluster import ManualCluster
 from tests.e2e.manual.pages import snippet
 from tests.support.launchers import python_command
@@ -21,7 +20,7 @@ from tests.support.waiting import TIMEOUT_S, eventually, wait_for
 
 pytestmark = pytest.mark.xdist_group("token_files")
 
-RULES = '{"key_prefix": {"app/": "write"}, "lock_prefix": {"app/": "write"}, "session_prefix": {"": "write"}}'
+RULES = '{"key_prefix": {"app/": "write"}, "lock_prefix": {"app/": "write"}}'
 
 
 class Site:
@@ -30,8 +29,7 @@ class Site:
         self._manual = manual
 
     def rotate(self) -> None:
-        old = steps.accessor_of(self._manual, self.file)
-        self._manual.shell(snippet("access.md", "Rotate a token").replace("OLD_ACCESSOR", old))
+        self._manual.shell(snippet("access.md", "Rotate a token"))
 
     def waiters(self, name: str) -> int:
         return sum(len(lock.waiters) for lock in self.root.read(ListLocks(name)).value.locks)

@@ -69,10 +69,7 @@ with connect() as client, client.lock("app/leader") as lock:
     client.kv_put("app/fenced", "1", fence=Fence("app/leader", lock.token))
     pathlib.Path("kept").touch()
 """
-APP_RULES = (
-    'key_prefix "app/" { policy = "write" } lock_prefix "app/" { policy = "write" }'
-    ' session_prefix "" { policy = "write" }'
-)
+APP_RULES = 'key_prefix "app/" { policy = "write" } lock_prefix "app/" { policy = "write" }'
 
 
 def _await_dns(release: Release, expected: set[str]) -> None:
@@ -112,7 +109,7 @@ def register_pods(release: Release) -> None:
     print("two replicas were in DNS, and neither is after a deletion or a kill", flush=True)
 
     login = MANUAL["Log in with a service account"][0].replace("== default", "== pods")
-    release.shell(f"AGENT={release.address}:8500\n{login}")
+    release.shell(login)
     release.shell(f"kubectl create serviceaccount shop; kubectl apply -f - <<'END'{POD % IMAGE}END")
     release.await_shell("kubectl wait --for=condition=Ready pod/shop")
     release.shell(f"kubectl exec --stdin shop -- python3 - <<'END'{LOGIN}END")

@@ -1,0 +1,1 @@
+"""Two teams on one cluster, as docs/teams.md describes."""
