@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd import limits
-from coordd.errors import CoorddError, InvalidError, NoLeaderError
+from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.bootstrap import UNREACHABLE
 from coordd.messages.client import (
     AddServerRequest,
@@ -128,16 +128,9 @@ def history(
         switch != "off",
         before.keep_ms if keep is None else round(keep * 1000),
         before.keep_bytes if keep_mib is None else keep_mib << 20,
+        is_explicit=keep_mib == SetHistory().keep_bytes >> 20,  # any other size is explicit by itself
     )
     done = call.link.write(wanted, Done)
-    if wanted.enabled and keep_mib is not None and wanted.keep_bytes == SetHistory().keep_bytes:
-        # The leader can't tell this size from the default, which it lowers on a small volume.
-        kept_mib = call.link.read(GetHistory(), HistoryInfo).keep_bytes >> 20
-        if kept_mib < keep_mib:
-            raise InvalidError(
-                f"a watch history of {keep_mib} MiB does not fit on a server's volume, so the history keeps"
-                f" {kept_mib} MiB: enlarge the volume to keep more"
-            )
     call.render.done("the watch history is off" if switch == "off" else "the watch history is on", index=done.index)
     if switch == "off":
         from coordd_cli.core import losses

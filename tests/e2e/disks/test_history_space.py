@@ -36,6 +36,6 @@ def test_expiring_keys_of_the_volumes_size_are_written(tmp_path: Path) -> None:
 def test_explicit_size_that_does_not_fit_is_an_error(tmp_path: Path) -> None:
     with small_cluster(tmp_path, 96) as cluster:
         command = "operator", "history", "on", "--keep-mib"
-        assert "at most 32 MiB" in coordctl_output(cluster, *command, "33", status=1)
-        assert "24 MiB" in coordctl_output(cluster, *command, "64", status=1)
+        for mib in ("33", "64"):
+            assert "at most 32 MiB" in coordctl_output(cluster, *command, mib, status=1)
         run_coordctl(cluster, *command, "32")

@@ -37,6 +37,7 @@ BringPast: first rows history
 CheckDefinition: id name status service_id output notes type interval timeout
 CheckDetails: id definition
 Choice: compare success failure
+CapHistoryAllowance: max_bytes
 ClearRestore: only
 CompactHistory: revision
 Compare: key attribute operator number value lease end

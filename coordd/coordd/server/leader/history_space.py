@@ -1,6 +1,6 @@
 """Keeps the watch history from filling a small volume. No I/O.
 
-The state machine can't know the volumes, so the leader enforces these rules with ordinary commands.
+The state machine can't know the volumes, so the leader enforces these rules with commands.
 `volume` is the size of the smallest voter's volume in bytes, or 0 if no size is known.
 
 - `keep_bytes` may be a third of the volume. A larger default is lowered, and any other size is refused.
@@ -9,8 +9,12 @@ The state machine can't know the volumes, so the leader enforces these rules wit
 - While space is short, events older than `keep_ms` are dropped. Otherwise only new events drop them,
   and a full disk refuses those.
 
-The leader drops events with a `CompactHistory`, and an `ExpireClients` for each cleanup. The state keeps a
-compacted event until it is 70 s old, and no command drops it sooner. So faster churn waits for space.
+The leader lowers the allowance with a `CapHistoryAllowance` whenever the history exceeds its share. The
+state stores no lasting cap, so none is stale after a restore, or after a volume has grown.
+
+It drops old events with a `CompactHistory`, and an `ExpireClients` for each cleanup. While an upgrade is
+held, that is also its only way to trim the allowance. The state keeps a compacted event until it is
+70 s old, so faster churn then waits for space.
 """
 
 import sys
@@ -18,8 +22,9 @@ import sys
 from msgspec.structs import replace
 
 from coordd.errors import InvalidError
+from coordd.messages import levels
 from coordd.messages.command import Command, ExpireClients
-from coordd.messages.keyspace import CompactHistory, SetHistory
+from coordd.messages.keyspace import CapHistoryAllowance, CompactHistory, SetHistory
 from coordd.server.settings import MIB
 from coordd.state.keys import retention
 from coordd.state.keys.schema import KeyHistoryRow
@@ -31,15 +36,16 @@ _MAX_KEEP_SHARE, _DEFAULT_KEEP_SHARE = 3, 4
 
 
 def fitted(command: SetHistory, volume: int, state: StateView) -> SetHistory:
-    """Return the command, with a smaller size if the default does not fit. Raises: InvalidError if
-    the command changes the size to any other that does not fit."""
+    """Return the command to log, with a smaller size if the default does not fit. Raises: InvalidError
+    if the command changes the size to an explicit one that does not fit."""
+    logged, history = replace(command, is_explicit=False), state.watch_history
     if not command.enabled or _fits(command.keep_bytes, volume):
-        return command
+        return logged
     if command.keep_bytes == _DEFAULT.keep_bytes:
-        return replace(command, keep_bytes=_lowered_default(volume))
-    history = state.watch_history
-    if history is not None and (command.first_use or command.keep_bytes == history.keep_bytes):
-        return command
+        if not command.is_explicit:
+            return replace(logged, keep_bytes=_lowered_default(volume))
+    elif history is not None and (command.first_use or command.keep_bytes == history.keep_bytes):
+        return logged
     raise InvalidError(
         f"a watch history of {command.keep_bytes / MIB:.0f} MiB does not fit on a server's volume of"
         f" {volume / MIB:.0f} MiB: keep at most {volume // _MAX_KEEP_SHARE // MIB} MiB, or enlarge the volume"
@@ -54,10 +60,15 @@ def due_commands(state: StateView, volume: int, term: Term, time: int, *, is_sho
         return []
     if history.keep_bytes == _DEFAULT.keep_bytes and not _fits(history.keep_bytes, volume):
         return [SetHistory(True, history.keep_ms, _lowered_default(volume))]
-    excess = history.bytes - _max_bytes(history, volume, state.max_history_allowance, is_short=is_short)
-    before = time - retention.compacted_lifetime_ns(history)
+    max_bytes = _max_bytes(history, volume, state.max_history_allowance, is_short=is_short)
+    excess, before = history.bytes - max_bytes, time - retention.compacted_lifetime_ns(history)
+    if excess > 0 and state.feature_level >= levels.HISTORY_ALLOWANCE_CAP:
+        # Half of what fits leaves room for the next deletions, so that not every tick needs a command.
+        allowance = (max_bytes - retention.with_margin(history.keep_bytes)) // 2
+        if state.history_allowance(history) > allowance:
+            return [CapHistoryAllowance(allowance)]
     # Only the events before the compacted revision are dropped early, so those of the newest revision never are.
-    if excess > 0 and state.oldest_events(before, 1).revision < history.revision:
+    elif excess > 0 and state.oldest_events(before, 1).revision < history.revision:
         oldest = state.oldest_events(before, excess)
         return _dropping(history, term, min(oldest.revision + 1, history.revision), oldest.cleanups)
     if is_short and history.bytes > retention.MIN_BYTES:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
 from coordd.messages.command import Done
-from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
+from coordd.messages.keyspace import CapHistoryAllowance, CompactHistory, GetHistory, HistoryInfo, SetHistory
 from coordd.messages.refusals import Compacted, Future, Invalid, NoHistory, Refused
 from coordd.state.file.stored_table import new_row
 from coordd.state.keys import retention
@@ -118,6 +118,11 @@ def compact(rows: Rows, command: CompactHistory) -> Done:
     rows.key_history.put(at._replace(compacted=command.revision))
     if rows.feature_level >= levels.EXACT_REVISIONS:
         rows.touch("settings")
+    return Done(rows.index)
+
+
+def cap_allowance(rows: Rows, command: CapHistoryAllowance) -> Done:
+    retention.cap_allowance(rows, position(rows), command.max_bytes)
     return Done(rows.index)
 
 

@@ -12,7 +12,8 @@ From feature level 13 on:
   space. It keeps its other events, however old they are.
 - Dropped deletions are summarized in `deleted_ranges.py`.
 
-On a small or full volume, the leader drops more (`server/leader/history_space.py`).
+On a small or full volume, the leader caps that allowance, and drops more
+(`server/leader/history_space.py`).
 """
 
 import math
@@ -57,6 +58,20 @@ def allow_deletion(rows: Rows, at: KeyHistoryRow, size: int) -> None:
     row = _current(rows, at)
     limit = max(rows.limits.deleted_bytes, row.deleted, size)
     rows.key_retention.put(row._replace(deleted=min(row.deleted + size, limit)))
+
+
+def allowance(rows: Rows, at: KeyHistoryRow) -> int:
+    """Return by how many bytes recent deletions raise the size limit."""
+    row = _current(rows, at)
+    return min(row.deleted + row.deleted_before, max(rows.limits.deleted_bytes, row.deleted, row.deleted_before))
+
+
+def cap_allowance(rows: Rows, at: KeyHistoryRow, max_bytes: int) -> None:
+    """Lower the allowance to at most `max_bytes`, and begin to drop the excess events."""
+    row = _current(rows, at)
+    deleted = min(row.deleted, max_bytes)
+    rows.key_retention.put(row._replace(deleted=deleted, deleted_before=min(row.deleted_before, max_bytes - deleted)))
+    clean_up(rows)
 
 
 def tracked_from(rows: Rows, at: KeyHistoryRow) -> Index:
@@ -120,19 +135,13 @@ def _current(rows: Rows, at: KeyHistoryRow) -> KeyRetentionRow:
     return KeyRetentionRow(KEYS, row.tracked_from, minute, 0, row.deleted if row.minute == minute - 1 else 0)
 
 
-def _allowance(rows: Rows, at: KeyHistoryRow) -> int:
-    """Return by how many bytes recent deletions raise the size limit."""
-    row = _current(rows, at)
-    return min(row.deleted + row.deleted_before, max(rows.limits.deleted_bytes, row.deleted, row.deleted_before))
-
-
 def _excess(at: KeyHistoryRow) -> int:
     return at.bytes - with_margin(at.keep_bytes)
 
 
 def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
     excess = _excess(at)
-    return excess > 0 and excess > _allowance(rows, at)
+    return excess > 0 and excess > allowance(rows, at)
 
 
 def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
@@ -143,7 +152,7 @@ def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
     size = begins = 0
     max_bytes, is_tracked, deleted_at = (
-        at.keep_bytes + _allowance(rows, at),
+        at.keep_bytes + allowance(rows, at),
         rows.feature_level >= levels.BULK_DELETION,
         {},
     )

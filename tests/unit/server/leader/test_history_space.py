@@ -7,21 +7,29 @@ import msgspec
 import pytest
 
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.client import Error
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.timeline import BringPast
 from coordd.server.consensus import node
+from coordd.server.leader.history_space import fitted
 from coordd.state.keys.schema import KeyHistoryRow
 from tests.support.server import harness
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import RequestHarness
+from tests.support.server.harness import MakeServer, RequestHarness
 from tests.unit.server.acl_setup import secured
 
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 type SetVolumes = Callable[..., None]
+UNCAPPED, CAPPED = levels.HISTORY_ALLOWANCE_CAP - 1, int(levels.HISTORY_ALLOWANCE_CAP)
+
+
+@pytest.fixture(params=[UNCAPPED, CAPPED])
+def server(request: pytest.FixtureRequest, make_server: MakeServer) -> RequestHarness:
+    return make_server(level=request.param)
 
 
 @pytest.fixture
@@ -107,14 +115,60 @@ def test_explicit_size_that_does_not_fit_is_refused(server: RequestHarness, set_
     assert history(server).keep_bytes == 32 * MIB
 
 
+def test_explicit_size_is_refused_even_if_it_equals_the_default(
+    server: RequestHarness, set_volumes: SetVolumes
+) -> None:
+    set_volumes(96)
+    assert "at most 32 MiB" in expect(Error, server.request(write(SetHistory(is_explicit=True)))).text
+    assert not server.node.machine.has_watch_history
+    set_volumes(192)
+    server.write_all(SetHistory(is_explicit=True))
+    assert history(server).keep_bytes == 64 * MIB
+    assert fitted(SetHistory(is_explicit=True), 0, server.node.machine) == SetHistory(), "0.9 can't read the field"
+
+
 def test_token_without_permission_learns_no_volume_size(server: RequestHarness, set_volumes: SetVolumes) -> None:
     secured(lambda: server)
     set_volumes(96)
     assert expect(Error, server.request(write(SetHistory(keep_bytes=33 * MIB)))).code == "denied"
 
 
+@pytest.mark.parametrize("server", [CAPPED], indirect=True)
+@pytest.mark.parametrize("keep_mib", [2, 8])
+def test_churn_keeps_the_history_within_its_share_until_the_volume_grows(
+    server: RequestHarness, set_volumes: SetVolumes, keep_mib: int
+) -> None:
+    set_volumes(24)
+    start_minute(server)
+    server.write_all(SetHistory(True, 3_600_000, keep_mib * MIB))
+    for written in range(1, 25):
+        churn(server, 1)
+        server.advance(0.3)
+        assert min(written, keep_mib - 0.5) <= history(server).bytes / MIB <= 24 * 3 / 8
+    set_volumes(10_000)
+    begins = history(server).begins
+    churn(server, 10)
+    server.advance(0.5)
+    assert history(server).begins == begins
+
+
+@pytest.mark.parametrize("server", [CAPPED], indirect=True)
+def test_full_disks_end_the_allowance_at_once(
+    server: RequestHarness, set_volumes: SetVolumes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_volumes(24)
+    server.write_all(SetHistory(True, 3_600_000, 2 * MIB))
+    churn(server, 8)
+    server.advance(1)
+    assert history(server).bytes > 8 * MIB
+    fill_disk(server, monkeypatch)
+    server.advance(1)
+    assert 1.5 < history(server).bytes / MIB <= 2.25
+
+
+@pytest.mark.parametrize("server", [UNCAPPED], indirect=True)
 @pytest.mark.parametrize(("is_short", "max_mib"), [(False, 9), (True, 2.25)])
-def test_allowance_is_trimmed_on_a_small_volume(
+def test_allowance_is_trimmed_after_70_s_while_the_upgrade_is_held(
     server: RequestHarness,
     set_volumes: SetVolumes,
     monkeypatch: pytest.MonkeyPatch,
@@ -151,6 +205,7 @@ def test_one_large_deletion_causes_no_endless_cleanups(
     assert server.last_index <= before + 1, "only a note of the clock may follow"
 
 
+@pytest.mark.parametrize("server", [UNCAPPED], indirect=True)
 def test_trim_spares_the_newest_events(server: RequestHarness, set_volumes: SetVolumes) -> None:
     set_volumes(24)
     server.write_all(SetHistory())

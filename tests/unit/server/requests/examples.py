@@ -100,6 +100,7 @@ COMMANDS: dict[type, c.Command] = {
         keyspace.KvChange(keyspace.Put("other/a", b"2")),
         keyspace.SetHistory(),
         keyspace.CompactHistory(1),
+        keyspace.CapHistoryAllowance(0),
         InviteDatacenter(bytes(32), 1 << 62),
         JoinDatacenter("dc2", "c2", REMOTE, "dc1"),
         RenewDatacenter("dc2", "c2", REMOTE),

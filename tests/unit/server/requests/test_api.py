@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from coordd.errors import DamagedError
-from coordd.messages import acl, acl_query, archive, groups, key_versions, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.client import (
@@ -96,6 +96,7 @@ INTERNAL = {
     c.SetNodeStatus,
     c.ExpireSessions,
     c.ExpireKeys,
+    keyspace.CapHistoryAllowance,
     c.ExpireClients,
     c.RaiseFeatureLevel,
     acl.AclExpireTokens,

@@ -255,6 +255,7 @@ COMMANDS: list[c.Command | Case] = [
     k.KvChange(k.Choice((k.Compare("keys/7/plain", "version", ">", 0),), (k.Put("keys/7/plain", b""),))),
     k.SetHistory(keep_ms=100_000),
     Case(lambda machine: k.CompactHistory(_revision(machine))),
+    k.CapHistoryAllowance(0),
     c.Transaction((c.Step(c.Expect("key", "keys/7/plain"), c.KvPut("keys/7/new", b"")),)),
     host(999),
     host(7, "critical"),

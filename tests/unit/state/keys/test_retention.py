@@ -9,6 +9,7 @@ from coordd.errors import CompactedError
 from coordd.messages import command as c
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import (
+    CapHistoryAllowance,
     Choice,
     CompactHistory,
     DeleteRange,
@@ -325,3 +326,28 @@ def test_oldest_events_end_at_the_size_or_the_time() -> None:
     assert state.machine.oldest_events(added_at + 10 * SECOND, 1) == (second - 1, 1)
     assert state.machine.oldest_events(added_at + 10 * SECOND, MIB) == (second, 1)
     assert state.machine.oldest_events(added_at + 11 * SECOND, MIB) == (second + 1, 1)
+
+
+@pytest.mark.parametrize("waited", [0, MINUTE])
+@pytest.mark.parametrize("cap", [0, MIB, 100 * MIB])
+def test_cap_drops_only_the_deletions_above_it(cap: int, waited: int) -> None:
+    state = with_history()
+    put_large(state)
+    state.done(c.KvDeleteTree("big/"))
+    state.time += waited
+    before = history(state).bytes
+    state.done(CapHistoryAllowance(cap))
+    after = history(state).bytes
+    assert min(before, MIB + cap - MIB // 8) <= after <= MIB + cap
+    assert state.machine.history_allowance(state.machine.watch_history) <= cap
+
+
+def test_cap_does_not_limit_later_deletions() -> None:
+    state = with_history()
+    state.done(CapHistoryAllowance(0))
+    put_large(state)
+    revision = state.index
+    state.done(c.KvDeleteTree("big/"))
+    put(state, ["later"])
+    assert len(watch(state, revision, "big/", prefix_end("big/")) or ()) > 0
+    assert history(state).bytes > 3 * MIB
