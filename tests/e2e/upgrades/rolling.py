@@ -8,7 +8,7 @@ also holds a lock, a Consul session and an etcd lease. The cluster denies by def
 restricted tokens. At each stage, a write without a token is refused, and so is another key through every API.
 
 The upgrade is held, rolled back on all servers, repeated and finalized. So the new agent also finds
-an old server at the address of a new one. A key with a TTL is refused until the upgrade is final, and then expires.
+an old server at the address of a new one. After the upgrade, a key with a TTL expires through each agent.
 At the end each agent restarts with the other's version, and keeps its service.
 """
 
