@@ -65,7 +65,7 @@ def due_commands(state: StateView, volume: int, term: Term, time: int, *, is_sho
     if excess > 0 and state.feature_level >= levels.HISTORY_ALLOWANCE_CAP:
         # Half of what fits leaves room for the next deletions, so that not every tick needs a command.
         allowance = (max_bytes - retention.with_margin(history.keep_bytes)) // 2
-        if state.history_allowance(history) > allowance:
+        if state.history_allowance > allowance:
             return [CapHistoryAllowance(allowance)]
     # Only the events before the compacted revision are dropped early, so those of the newest revision never are.
     elif excess > 0 and state.oldest_events(before, 1).revision < history.revision:

@@ -339,7 +339,7 @@ def test_cap_drops_only_the_deletions_above_it(cap: int, waited: int) -> None:
     state.done(CapHistoryAllowance(cap))
     after = history(state).bytes
     assert min(before, MIB + cap - MIB // 8) <= after <= MIB + cap
-    assert state.machine.history_allowance(state.machine.watch_history) <= cap
+    assert state.machine.history_allowance <= cap
 
 
 def test_cap_does_not_limit_later_deletions() -> None:
