@@ -1,5 +1,6 @@
 """The commands that a leader proposes before a large command, to keep each one short."""
 
+from coordd.access.builtin import NAMED
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken
 from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RegisterClient
 from coordd.state.limits import Limits
@@ -33,6 +34,8 @@ def test_tokens_of_an_auth_method_are_expired_in_batches_first() -> None:
     expected = [AclExpireTokens(state.term, tuple(created[:2])), AclExpireTokens(state.term, tuple(created[2:]))]
     assert preceding(state, AclRemoveMethod("m")) == expected
     assert preceding(state, AclRemoveMethod("other")) == []
+    state.done(AclSetToken("named", b"\7" * 32, "ci", method=NAMED))
+    assert preceding(state, AclRemoveMethod(NAMED)) == []
 
 
 def test_has_result_reports_whether_a_write_was_applied(state: StateHarness) -> None:
