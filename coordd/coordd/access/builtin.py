@@ -27,6 +27,10 @@ keys."""
 JOIN, JOIN_ONCE = "builtin/join", "builtin/join-once"
 """The `method` of tokens that can only be used to create the token of a new agent. Those of the
 second kind can do so once."""
+SCOPED_JOIN, SCOPED_JOIN_ONCE = "builtin/scoped-join", "builtin/scoped-join-once"
+"""The same for join tokens whose agents get the token's policies in place of `AGENT`. Deleting a policy
+removes it from all tokens, so only this mark tells such a token from one that never had policies."""
+JOIN_METHODS = (JOIN, JOIN_ONCE, SCOPED_JOIN, SCOPED_JOIN_ONCE)
 
 NAMED = "builtin/named"
 """The `method` of named tokens, whose description is their name."""

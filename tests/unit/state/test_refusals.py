@@ -23,7 +23,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
-from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Reason, Refused
+from coordd.messages.refusals import Busy, Conflict, Denied, Invalid, NotFound, Reason, Refused
 from coordd.state import refusals
 from coordd.state.limits import MAX_FAILURE_TEXT, Limits
 from tests.support.error_texts import REASONS
@@ -36,6 +36,8 @@ ADDED_LATER: set[Reason] = {
     Conflict.MOVES_EXPIRING_KEY,
     Conflict.MOVES_VERSIONED_KEYS,
     Conflict.VERSIONS_IN_GROUP,
+    Denied.JOIN_POLICIES_DELETED,
+    Denied.JOIN_TOKEN_CHANGED,
     Invalid.RECORD_OF_DRAIN,
     Invalid.TOO_MANY_DRAINS,
     Invalid.TOO_MANY_VERSIONED_PREFIXES,

@@ -7,7 +7,15 @@ import msgspec
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer, Default
-from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
+from coordd.access.builtin import (
+    ANONYMOUS,
+    DENY_EVERYTHING,
+    GLOBAL_MANAGEMENT,
+    GROUP,
+    JOIN_METHODS,
+    builtin,
+    identity_rules,
+)
 from coordd.access.cache import AuthorizerCache
 from coordd.access.policy import LARGE_LENGTH, load_policy, with_acl_read
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
@@ -48,8 +56,11 @@ def sources_of(rows: Rows, token: TokenRow) -> tuple[Source, ...]:
     """Return where a token's rules come from: its policies and identities, then those of its roles.
 
     If the policies are too large together, they have no rules here, and the only rules deny everything.
+    A join token has no sources, because its policies are for the agents that it enrols.
     """
     details = rows.token_details.get(token.accessor)
+    if _is_join_token(details):
+        return ()
     return _sources(rows, grants_of(token.policies, details), from_json(details.roles) if details is not None else ())
 
 
@@ -57,7 +68,7 @@ def authorizer_with(rows: Rows, grants: Grants, role_ids: Iterable[str]) -> Auth
     """Return the authorizer that a token with these grants and roles would have."""
     sources = _sources(rows, grants, role_ids)
     policies = [load_policy(source.rules) for source in sources if source.rules]
-    return Authorizer(policies, is_management(rows, sources), default=default_policy(rows))
+    return Authorizer(policies, _is_management(rows, sources), default=default_policy(rows))
 
 
 def _sources(rows: Rows, own: Grants, role_ids: Iterable[str]) -> tuple[Source, ...]:
@@ -86,11 +97,20 @@ def permissions_of(rows: Rows, token: TokenRow | None) -> Permissions:
     of_policies = {source.policy: source.rules for source in sources if source.policy and source.rules}
     policies = tuple(sorted(of_policies))
     strings = [of_policies[name] for name in policies] + [source.rules for source in sources if not source.policy]
-    management = bool(token.management) or is_management(rows, sources)
-    return Permissions(management, tuple(strings), default, policies)
+    return Permissions(is_management_token(rows, token, sources), tuple(strings), default, policies)
 
 
-def is_management(rows: Rows, sources: Iterable[Source]) -> bool:
+def is_management_token(rows: Rows, token: TokenRow, sources: Iterable[Source]) -> bool:
+    if token.management:
+        return not _is_join_token(rows.token_details.get(token.accessor))
+    return _is_management(rows, sources)
+
+
+def _is_join_token(details: TokenDetailsRow | None) -> bool:
+    return details is not None and details.method in JOIN_METHODS
+
+
+def _is_management(rows: Rows, sources: Iterable[Source]) -> bool:
     """Return whether the sources include the built-in policy `global-management`. A user-defined
     policy of that name, which feature level 1 allowed, does not count."""
     named = any(source.policy == GLOBAL_MANAGEMENT for source in sources)

@@ -3,26 +3,37 @@
 Each token is for a new node name. To claim the name of a known node, an agent must prove that it is
 that node: either the same agent (by the run id that owns the node), or the same host if the
 previous agent is dead. A join token alone is never sufficient.
+
+The new token gets `builtin/agent`, or the policies of a scoped join token. If the operator's intent is
+in doubt, enrolment is refused, because `builtin/agent` may register every service.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from coordd.access.builtin import AGENT, JOIN, JOIN_ONCE
+from coordd.access.builtin import AGENT, JOIN, JOIN_METHODS, JOIN_ONCE, SCOPED_JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
 from coordd.messages import levels
 from coordd.messages.acl import AclEnrol, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import AclDeleteToken, Done
 from coordd.messages.refusals import Conflict, Denied, Invalid, Refused
 from coordd.state.access import acl, lookups
+from coordd.state.access.authorizers import grants_of
 from coordd.state.access.schema import TokenDetailsRow
 from coordd.state.limits import check_name
-from coordd.state.rows import Rows
+from coordd.state.rows import Rows, from_json
 from coordd.state.services import extension_fields
 from coordd.state.services.health import node_is_dead
 from coordd.state.topics import fold
 
 _MAX_PROOFS = 20
 _MAX_NAMED = 3
+
+
+class JoinToken(NamedTuple):
+    policies: tuple[str, ...]
+    """The policies that its agents get."""
+    is_single_use: bool
 
 
 def enrol(rows: Rows, command: AclEnrol) -> Done:
@@ -46,23 +57,36 @@ def enrol(rows: Rows, command: AclEnrol) -> Done:
         return _create(rows, command, joining)
 
 
-def _create(rows: Rows, command: AclEnrol, joining: TokenDetailsRow) -> Done:
+def _create(rows: Rows, command: AclEnrol, joining: JoinToken) -> Done:
     identity = NodeIdentity(command.node, command.datacenter)
     description = f"The agent of node {command.node}"
-    grants = Grants((AGENT,), nodes=(identity,))
+    grants = Grants(joining.policies, nodes=(identity,))
     done = acl.set_token(
         rows, AclSetToken(command.accessor, command.secret_hash, description, grants=grants, method=AGENT)
     )
-    if joining.method == JOIN_ONCE:
+    if joining.is_single_use:
         acl.delete_token(rows, AclDeleteToken(command.by))
     return done
 
 
-def require_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
-    joining = rows.token_details.get(command.by)
-    if joining is None or joining.method not in (JOIN, JOIN_ONCE):
+def require_join_token(rows: Rows, command: AclEnrol) -> JoinToken:
+    """Return the sender's join token. Raises: Refused if the sender's token can't enrol an agent."""
+    details, has_scopes = rows.token_details.get(command.by), rows.feature_level >= levels.JOIN_POLICIES
+    if details is None or details.method not in (JOIN_METHODS if has_scopes else (JOIN, JOIN_ONCE)):
         raise Refused(Denied.NOT_A_JOIN_TOKEN)
-    return joining
+    policies = _agent_policies(rows, details) if has_scopes else (AGENT,)
+    return JoinToken(policies, is_single_use=details.method in (JOIN_ONCE, SCOPED_JOIN_ONCE))
+
+
+def _agent_policies(rows: Rows, joining: TokenDetailsRow) -> tuple[str, ...]:
+    """Raises: Refused if a scoped join token has lost all its policies, or a join token has other permissions."""
+    token, is_scoped = rows.tokens.need(joining.accessor), joining.method not in (JOIN, JOIN_ONCE)
+    grants = grants_of(token.policies, joining)
+    if token.management or from_json(joining.roles) or grants != Grants(grants.policies if is_scoped else ()):
+        raise Refused(Denied.JOIN_TOKEN_CHANGED)
+    if is_scoped and not grants.policies:
+        raise Refused(Denied.JOIN_POLICIES_DELETED)
+    return grants.policies if is_scoped else (AGENT,)
 
 
 def _is_proved(rows: Rows, command: AclEnrol) -> bool:
