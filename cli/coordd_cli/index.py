@@ -85,6 +85,10 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
     "Access": {
         "login": Entry("access.commands.login.login", "Log in with a browser, and save the token for later commands."),
         "logout": Entry("access.commands.login.logout", "Revoke the saved login, and delete its file."),
+        "whoami": Entry(
+            "access.commands.whoami.whoami",
+            "Show the token in use, its rules, and where its secret came from. Exit code 4 if the token is unknown.",
+        ),
         "acl": Entry("access.commands.acl.app", "Manage ACL tokens and policies."),
         "keygen": Entry("access.commands.key_pairs.app", "Generate the keys that authenticate servers and agents."),
         "tls": Entry("access.commands.tls.app", "Create certificates for the agents' HTTPS API."),

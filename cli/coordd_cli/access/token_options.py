@@ -14,6 +14,17 @@ from coordd_cli.core.call import Call, UsageError
 from coordd_cli.core.parsing import completion
 from coordd_cli.core.parsing.values import duration
 
+NameOrAccessor: TypeAlias = Annotated[
+    str,
+    typer.Argument(
+        metavar="TOKEN",
+        help="The token's name or accessor, or `anonymous` for requests without a token.",
+        autocompletion=completion.tokens,
+    ),
+]
+TokenName: TypeAlias = Annotated[
+    str | None, typer.Option("--name", help="A unique name, which commands accept in place of the accessor.")
+]
 PolicyNames: TypeAlias = Annotated[
     list[str] | None,
     typer.Option(
@@ -36,6 +47,14 @@ RemovedPolicies: TypeAlias = Annotated[
     typer.Option(
         "--remove-policy",
         help="Remove this policy, and keep the others; global-management stands for management. May be repeated.",
+        autocompletion=completion.policies,
+    ),
+]
+AgentPolicies: TypeAlias = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--policy",
+        help="Give the agents this policy in place of builtin/agent, which may register any service. May be repeated.",
         autocompletion=completion.policies,
     ),
 ]
@@ -102,8 +121,13 @@ def in_cells(details: TokenDetails) -> dict[str, object]:
     return {
         "roles": details.role_names,
         "identities": services + [f"node:{identity.node}" for identity in details.grants.nodes],
-        "expires": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(details.expires / 1e9)) if details.expires else "",
+        "expires": time_cell(details.expires),
     }
+
+
+def time_cell(nanoseconds: int) -> str:
+    """Format a Unix time in UTC, or return "" for 0."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(nanoseconds / 1e9)) if nanoseconds else ""
 
 
 def write_token(call: Call, command: AclSetToken) -> Done:

@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coordd.access.builtin import GLOBAL_MANAGEMENT
+from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, JOIN_METHODS, NAMED
 from coordd.errors import ConflictError, CoorddError, NotFoundError
 from coordd.messages.acl import AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import ListRoles, Roles
 from coordd.messages.command import Done
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.advice import command_line
-from coordd_cli.core.call import Call
+from coordd_cli.access.token_names import find_token, require_free_name
+from coordd_cli.core.call import Call, UsageError
 from coordd_cli.core.losses import OptionalReader
 
 _MAX_ATTEMPTS = 10
@@ -32,6 +33,7 @@ class TokenChange:
     services: tuple[ServiceIdentity, ...] | None
     nodes: tuple[NodeIdentity, ...] | None
     description: str | None
+    name: str | None
 
     def applied_to(self, old: TokenInfo) -> AclSetToken:
         """Raises: NotFoundError if a removed policy is missing, so that a typo can't look like a revocation."""
@@ -50,29 +52,48 @@ class TokenChange:
         return AclSetToken(
             old.accessor,
             b"",
-            old.description if self.description is None else self.description,
+            self.name or (old.description if self.description is None else self.description),
             self.management or GLOBAL_MANAGEMENT in policies,
             grants,
             details.roles if self.roles is None else self.roles,
             details.local,
             details.expires,
-            details.method,
+            NAMED if self.name else details.method,
             cas=old.modify_index,
         )
 
 
-def update_token(call: Call, accessor: str, change: TokenChange) -> None:
+def update_token(call: Call, name_or_accessor: str, change: TokenChange) -> None:
     for _attempt in range(_MAX_ATTEMPTS):
-        old = _read(call, accessor)
+        old = _read(call, name_or_accessor)
         new = change.applied_to(old)
+        _require_changeable(old, new, change)
+        if change.name:
+            require_free_name(call, change.name, old.accessor)
         warning = "" if new.management else lockout_warning(call, old)
         done = call.link.write(new, Done)
         if done.ok:
-            call.render.done(f"token {accessor} is changed", accessor=accessor, index=done.index)
+            call.render.done(f"token {name_or_accessor} is changed", accessor=old.accessor, index=done.index)
             _warn_of_management_roles(call, old, new)
             call.render.note(warning)
             return
-    raise ConflictError(f"token {accessor} is being modified concurrently, so it was left unchanged; try again")
+    raise ConflictError(f"token {name_or_accessor} is being modified concurrently, so it was left unchanged; try again")
+
+
+def _require_changeable(old: TokenInfo, new: AclSetToken, change: TokenChange) -> None:
+    """Raises: UsageError if this kind of token can't take the change."""
+    method = old.details.method
+    if change.name and old.accessor == ANONYMOUS:
+        raise UsageError("the anonymous token can't have another name")
+    if change.name and method not in ("", NAMED):
+        raise UsageError(f"token {old.accessor} belongs to {method}, and can't have a name")
+    if method == NAMED and change.description is not None:
+        raise UsageError("a named token has no description; to rename it, use --name")
+    permissions = (old.management, old.details.grants, old.details.roles)
+    if method in JOIN_METHODS and (new.management, new.grants, new.roles) != permissions:
+        raise UsageError(
+            "a join token's permissions can't be changed; delete it, and run: coordctl acl join-token --policy POLICY"
+        )
 
 
 def lockout_warning(call: Call, token: TokenInfo) -> str:
@@ -104,13 +125,13 @@ def _warn_of_management_roles(call: Call, old: TokenInfo, new: AclSetToken) -> N
                 )
 
 
-def _read(call: Call, accessor: str) -> TokenInfo:
-    for token in call.link.read(ListTokens(accessor), Tokens, "default").tokens:
-        if token.accessor == accessor:
-            return token
-    if accessor != "anonymous":
-        raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    return TokenInfo(accessor, "", (), False, 0, 0)
+def _read(call: Call, name_or_accessor: str) -> TokenInfo:
+    try:
+        return find_token(call, name_or_accessor)
+    except NotFoundError:
+        if name_or_accessor != ANONYMOUS:
+            raise
+        return TokenInfo(ANONYMOUS, "", (), False, 0, 0)  # it is stored only once it has been changed
 
 
 def _policies(token: TokenInfo | AclSetToken) -> list[str]:

@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 from typing import Any
 
-from coordd.access.builtin import JOIN
 from coordd.access.consul_rules import read_rules
 from coordd.access.sealing import hash_of
 from coordd.errors import ConfigError, CoorddError, DeniedError, NoLeaderError
@@ -30,6 +29,7 @@ from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
+from coordd_cli.access.join_tokens import join_token_command
 from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
 from coordd_cli.core.connect import Link
 from coordd_cli.core.layout import ETC, SERVER, Facts
@@ -229,10 +229,9 @@ def create_backup_token(link: Link, secret: str) -> None:
         link.write(AclSetToken(_accessor(secret), hash_of(secret), TOKEN_DESCRIPTION, grants=Grants((policy,))), Done)
 
 
-def create_join_token(link: Link, secret: str, hours: float) -> None:
+def create_join_token(link: Link, secret: str, hours: float, policies: Sequence[str] = ()) -> None:
     if find_token(link, secret) is None:
-        expires = time.time_ns() + round(hours * 3600) * _NANOSECONDS
-        link.write(AclSetToken(_accessor(secret), hash_of(secret), "Join token", expires=expires, method=JOIN), Done)
+        link.write(join_token_command(_accessor(secret), secret, hours, policies, reusable=True), Done)
 
 
 def agent_ticket(link: Link, servers: ServerTicket, secret: str) -> AgentTicket | None:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from coordd_cli.access.token_options import AgentPolicies
 from coordd_cli.backups.arguments import WrongClock
 from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.parsing.command_groups import noun
@@ -239,10 +240,13 @@ def ticket(
             "h", "How long an agents' ticket is valid; a plain number means hours.", minimum=0.01, maximum=8_760
         ),
     ] = 24.0,
+    policy: AgentPolicies = None,
 ) -> None:
     """Print a new ticket, on a server. One for agents needs a token that may write `acl`."""
     from coordd_cli.setup import steps
     from coordd_cli.setup.run import Run
 
+    if policy and kind != "agent":
+        raise UsageError("--policy applies only to a ticket for agents")
     with Run(call) as run:
-        steps.print_ticket(run, kind, hours)
+        steps.print_ticket(run, kind, hours, policy or ())

@@ -498,7 +498,7 @@ def set_up_agent(run: Run, ticket_file: Path | None, *, drops_watches: bool = Fa
     run.say(f"{metrics['node']} has joined the cluster. Next: `coordctl services register web --port 8080`.")
 
 
-def print_ticket(run: Run, kind: str, hours: float) -> None:
+def print_ticket(run: Run, kind: str, hours: float, policies: Sequence[str]) -> None:
     facts = host.read_facts(SERVER)
     stored = plan.stored_ticket(facts)
     local = cluster.via_loopback(stored, facts)
@@ -513,8 +513,10 @@ def print_ticket(run: Run, kind: str, hours: float) -> None:
     for_agents: AgentTicket | None = AgentTicket(ticket.cluster, ticket.join, ticket.key)
     with cluster.connect(local, run.call.resolved.read_token(), run.call.settings.timeout_s) as link:
         if cluster.has_access_control(link):
-            cluster.create_join_token(link, secret := cluster.new_secret(), hours)
+            cluster.create_join_token(link, secret := cluster.new_secret(), hours, policies)
             for_agents = cluster.agent_ticket(link, ticket, secret)
+        elif policies:
+            raise ConfigError("--policy requires access control; enable it with `coordctl acl bootstrap`")
     assert for_agents is not None
     _print_agent_ticket(run, for_agents)
 

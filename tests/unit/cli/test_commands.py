@@ -792,7 +792,7 @@ def command_modules(loaded: set[str]) -> set[str]:
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
     shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
-    assert re.findall(r"ACCESSOR  (.*)", shown) == ["The token's accessor, not its secret.  [required]"]
+    assert re.findall(r"TOKEN  (.*)", shown) == ["The token's name or accessor, not its secret.  [required]"]
 
 
 def test_help_lists_the_commands_first_and_then_all_exit_codes(environment: Environment) -> None:

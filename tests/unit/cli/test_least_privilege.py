@@ -46,6 +46,8 @@ class Case(NamedTuple):
     shows: str = ""
     """A part of the output, which proves that the cluster has something to hide."""
     status: int = 0
+    is_about_caller: bool = False
+    """Whether the answer differs for each token."""
 
 
 CASES = {
@@ -82,6 +84,7 @@ CASES = {
     "operator raft log": [Case("--first 1 --count 2", "term")],
     "operator upgrade status": [Case("", "level")],
     "datacenter list": [Case()],
+    "whoami": [Case("", "accessor", is_about_caller=True)],
     "group list": [Case()],
     "acl why": [Case("root key:app/a read", "management")],
     "acl default": [Case("", "deny")],
@@ -220,7 +223,8 @@ def test_restricted_token_gets_the_true_answer_or_a_denial(
     assert case.shows in whole
     enough, *too_few = variants(documented()[name])
     *answer, notes = run(secret_of(enough), "json")
-    assert answer == [status, whole], notes
+    assert answer == [status, answer[1] if case.is_about_caller else whole], notes
+    assert case.shows in answer[1]
     for permissions in too_few:
         status, shown, notes = run(secret_of(permissions), "table")
         is_filtered = status in (case.status, NOT_FOUND) and "filtered by ACLs" in notes

@@ -8,7 +8,7 @@ from datetime import datetime
 
 import msgspec
 
-from coordd.access.builtin import AGENT, ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
+from coordd.access.builtin import AGENT, ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, JOIN_METHODS, NAMED, builtin
 from coordd.access.sealing import hash_of, seal_key, seal_secret
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError
@@ -253,6 +253,8 @@ async def _change(request: Request) -> Answer[AclToken]:
     _refuse_changes(payload, old, request.arguments["accessor"])
     _refuse_datacenters(payload)
     grants, roles = await _permissions(request, payload, old.details.grants if index is not None else None)
+    if old.details.method in JOIN_METHODS and (grants, roles) != (old.details.grants, old.details.roles):
+        raise HttpError(400, "A join token's permissions can't be changed; create another: coordctl acl join-token")
     key = ""
     # The anonymous token's secret is public, so the key would be exposed in the state.
     if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
@@ -260,7 +262,7 @@ async def _change(request: Request) -> Answer[AclToken]:
     command = AclSetToken(
         accessor,
         b"",
-        payload.description,
+        old.description if old.details.method == NAMED else payload.description,
         grants=grants,
         roles=roles,
         local=old.details.local,
@@ -274,8 +276,12 @@ async def _change(request: Request) -> Answer[AclToken]:
 
 
 def _refuse_changes(given: GivenToken, old: TokenInfo, accessor: str) -> None:
-    """Refuse to change locality, auth method and expiration time. Raises: HttpError."""
+    """Refuse to change name, locality, auth method and expiration time. Raises: HttpError."""
     expires = old.details.expires
+    if old.details.method == NAMED and given.description not in ("", old.description):
+        raise HttpError(
+            400, f"The Description of {accessor} is its name; to rename it: coordctl acl token update --name"
+        )
     if given.local != old.details.local:
         raise HttpError(500, f"cannot toggle local mode of {accessor}")
     if given.auth_method not in ("", old.details.method):
@@ -292,6 +298,8 @@ async def _clone(request: Request) -> Answer[AclToken]:
     old = await _found(request, accessor)
     if old is None:
         raise HttpError(403, NOT_FOUND)
+    if old.details.method == NAMED:
+        raise HttpError(400, "Cannot clone a named token; create another: coordctl acl token create")
     if old.details.method:
         raise HttpError(400, "Cannot clone a token created from an auth method")
     grants = old.details.grants

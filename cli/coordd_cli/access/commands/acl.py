@@ -25,12 +25,15 @@ from coordd.processes.terminal import print_bytes
 from coordd_cli.access.commands import sso
 from coordd_cli.access.token_options import (
     AddedPolicies,
+    AgentPolicies,
     ExpiresAfter,
+    NameOrAccessor,
     NodeNames,
     PolicyNames,
     RemovedPolicies,
     RoleNames,
     ServiceNames,
+    TokenName,
     expiry_of,
     identities,
     in_cells,
@@ -63,6 +66,7 @@ KeepSlash = Annotated[
     bool, typer.Option("--keep-slash", help="Accept a rule that restricts /app/, and leaves app/ unrestricted.")
 ]
 PolicyName = Annotated[str, typer.Argument(help="The policy's name.", autocompletion=completion.policies)]
+_NAME_OR_DESCRIPTION = "a named token has no description; give either --name or --description"
 
 
 @app.command("bootstrap")
@@ -132,14 +136,7 @@ def _start(call: Call, command: AclStart) -> None:
 @command
 def why(
     call: Call,
-    accessor: Annotated[
-        str,
-        typer.Argument(
-            metavar="TOKEN",
-            help="The token's accessor, or `anonymous` for requests without a token.",
-            autocompletion=completion.tokens,
-        ),
-    ],
+    token: NameOrAccessor,
     resource: Annotated[str, typer.Argument(help="Such as key:app/config, service:web, node:n1 or operator.")],
     verb: Annotated[Literal["read", "write"], typer.Argument(help="read or write.")],
 ) -> None:
@@ -147,9 +144,10 @@ def why(
     denied. Your own token needs acl:read."""
     from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
     from coordd.access.explain import explain, split_resource
+    from coordd_cli.access.token_names import find_token
 
-    accessor = ANONYMOUS if accessor == ANONYMOUS_ID else accessor
     split_resource(resource)  # report an invalid resource before sending a request
+    accessor = ANONYMOUS if token in (ANONYMOUS, ANONYMOUS_ID) else find_token(call, token).accessor
     explained = call.link.read(ExplainTokens(accessor, compact=True), ExplainedTokens)
     reason = explain(explained, accessor, resource, verb)
     call.render.record({"allowed": reason.allowed, "why": reason.why})
@@ -195,18 +193,15 @@ def join_token(
     reusable: Annotated[
         bool, typer.Option("--reusable", help="Let any number of agents use the token, not just one.")
     ] = False,
+    policy: AgentPolicies = None,
     out: Out = None,
 ) -> None:
     """Create a token that can only enroll a new agent, for the agent's `join_token_file`."""
-    import time
-
-    from coordd.access.builtin import JOIN, JOIN_ONCE
+    from coordd_cli.access.join_tokens import join_token_command
 
     _require_new(out)
     accessor, secret = _generate_token()
-    expires = time.time_ns() + round(hours * 3600) * 10**9
-    method = JOIN if reusable else JOIN_ONCE
-    call.link.write(AclSetToken(accessor, _hash(secret), "Join token", expires=expires, method=method), Done)
+    call.link.write(join_token_command(accessor, secret, hours, policy or (), reusable=reusable), Done)
     _hand_over(call, accessor, secret, out)
     _note_if_access_control_is_off(call)
 
@@ -215,6 +210,7 @@ def join_token(
 @command
 def create(
     call: Call,
+    name: TokenName = None,
     policy: PolicyNames = None,
     role: RoleNames = None,
     service_identity: ServiceNames = None,
@@ -225,11 +221,20 @@ def create(
     out: Out = None,
 ) -> None:
     """Create a token with the combined permissions of its policies, roles and identities."""
+    from coordd.access.builtin import NAMED
+    from coordd_cli.access.token_names import require_free_name
+
+    if name and description:
+        raise UsageError(_NAME_OR_DESCRIPTION)
     _require_new(out)
     grants, expires = identities(policy or (), service_identity or (), node_identity or ()), expiry_of(expires_after)
     roles = role_ids(call, role or ())
+    if name:
+        require_free_name(call, name)
     accessor, secret = _generate_token()
-    write_token(call, AclSetToken(accessor, _hash(secret), description, management, grants, roles, expires=expires))
+    description, method = (name, NAMED) if name else (description, "")
+    new = AclSetToken(accessor, _hash(secret), description, management, grants, roles, expires=expires, method=method)
+    write_token(call, new)
     _hand_over(call, accessor, secret, out)
     _note_if_access_control_is_off(call)
 
@@ -244,12 +249,8 @@ def _note_if_access_control_is_off(call: Call) -> None:
 @command
 def update(
     call: Call,
-    accessor: Annotated[
-        str,
-        typer.Argument(
-            help="The token's accessor, or `anonymous` for requests without a token.", autocompletion=completion.tokens
-        ),
-    ],
+    token: NameOrAccessor,
+    name: TokenName = None,
     policy: PolicyNames = None,
     role: RoleNames = None,
     service_identity: ServiceNames = None,
@@ -281,7 +282,9 @@ def update(
     if policy and edits_policies:
         raise UsageError("--policy replaces all policies; to keep the others, use --add-policy instead")
     changes = (policy, add_policy, remove_policy, no_policies, management, role, service_identity, node_identity)
-    if description is None and not any(changes):
+    if name and description is not None:
+        raise UsageError(_NAME_OR_DESCRIPTION)
+    if description is None and not name and not any(changes):
         raise UsageError(
             "the command names nothing to change; to remove all of the token's policies, add --no-policies"
         )
@@ -297,8 +300,9 @@ def update(
         services=named.services if service_identity else None,
         nodes=named.nodes if node_identity else None,
         description=description,
+        name=name,
     )
-    update_token(call, accessor, change)
+    update_token(call, token, change)
 
 
 def _named(values: list[str] | None) -> list[str]:
@@ -315,28 +319,33 @@ def list_tokens(call: Call) -> None:
     HTTP or imported from Consul, it also stores an encrypted copy, which GET /v1/acl/tokens returns to a management
     token.
     """
-    tokens = call.link.read(ListTokens(), Tokens).tokens
-    rows = [as_object(info) | (in_cells(info.details) if not call.render.json else {}) for info in tokens]
-    call.render.rows(rows, ["accessor", "description", "policies", "management", "roles", "identities", "expires"])
+    from coordd_cli.access.token_names import name_of
+
+    rows = []
+    for info in call.link.read(ListTokens(), Tokens).tokens:
+        name = name_of(info)
+        cells = {} if call.render.json else in_cells(info.details) | {"description": "" if name else info.description}
+        rows.append(as_object(info) | {"name": name} | cells)
+    columns = ["accessor", "name", "description", "policies", "management", "roles", "identities", "expires"]
+    call.render.rows(rows, columns)
 
 
 @token.command("delete")
 @command
 def delete_token(
     call: Call,
-    accessor: Annotated[
-        str, typer.Argument(help="The token's accessor, not its secret.", autocompletion=completion.tokens)
+    token: Annotated[
+        str, typer.Argument(help="The token's name or accessor, not its secret.", autocompletion=completion.tokens)
     ],
 ) -> None:
     """Delete a token. Exit code 3 if it does not exist, so that a typo can't look like a revocation."""
+    from coordd_cli.access.token_names import find_token
     from coordd_cli.access.tokens import lockout_warning
 
-    tokens = [info for info in call.link.read(ListTokens(accessor), Tokens).tokens if info.accessor == accessor]
-    if not tokens:
-        raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    warning = lockout_warning(call, tokens[0])
-    done = call.link.write(AclDeleteToken(accessor), Done)
-    call.render.done(f"token {accessor} is deleted", accessor=accessor, index=done.index)
+    info = find_token(call, token)
+    warning = lockout_warning(call, info)
+    done = call.link.write(AclDeleteToken(info.accessor), Done)
+    call.render.done(f"token {token} is deleted", accessor=info.accessor, index=done.index)
     call.render.note(warning)
 
 

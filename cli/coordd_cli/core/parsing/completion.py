@@ -78,6 +78,14 @@ def _given(context: typer.Context | None) -> dict[str, Any]:
     return options
 
 
+def _token_names(result: q.Tokens) -> list[str]:
+    """Return the names of tokens, and then all accessors."""
+    from coordd.access.builtin import NAMED, is_token_name
+
+    names = {token.description for token in result.tokens if token.details.method == NAMED}
+    return [*sorted(filter(is_token_name, names)), *(token.accessor for token in result.tokens)]
+
+
 keys = _names(lambda typed: q.KvList(typed, keys_only=True, separator="/"), lambda result: result.keys)
 services = _names(lambda typed: q.ListServices(), lambda result: [name for name, _ in result.services])
 nodes = _names(lambda typed: q.ListNodes(), lambda result: [node.node for node in result.nodes])
@@ -86,7 +94,7 @@ sessions = _names(lambda typed: q.ListSessions(), lambda result: [session.id for
 policies = _names(lambda typed: q.ListPolicies(brief=True), lambda result: [policy.name for policy in result.policies])
 roles = _names(lambda typed: ListRoles(), lambda result: [role.name for role in result.roles])
 groups = _names(lambda typed: ListGroups(), lambda result: [group.name for group in result.groups])
-tokens = _names(lambda typed: q.ListTokens(), lambda result: [token.accessor for token in result.tokens])
+tokens = _names(lambda typed: q.ListTokens(), _token_names)
 servers = _complete(
     lambda call, typed: [server_name(server.id) for server in call.link.request(ServersRequest(), Servers).servers]
 )
