@@ -44,6 +44,7 @@ SECTIONS = {
         "prepared_queries": "prepared query",
         "events": "recent user event",
         "timeline": "entry of [the timeline](../cluster.md#timeline)",
+        "timeline_authors": "entry of the timeline that a token caused",
     },
     "Sessions and locks": {
         "sessions": "session or etcd lease",
@@ -59,6 +60,7 @@ SECTIONS = {
         "roles": "role",
         "auth_methods": "auth method",
         "binding_rules": "binding rule",
+        "access_events": "change of access in the timeline",
     },
 }
 """What one row of each table stands for."""

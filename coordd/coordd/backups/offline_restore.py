@@ -69,7 +69,7 @@ _CHUNKS_PER_CHECKPOINT = 32
 _PRELOADED = frozenset(
     {"sessions", "session_details", "session_owners", "ending_sessions", "kv", "kv_delays", "held_keys"}
     | {"locks", "lock_grants", "lock_waiters", "lock_requests", "lost_locks"}
-    | {"key_history", "timeline", "clock"}
+    | {"key_history", "timeline", "timeline_authors", "access_events", "clock"}
 )
 """The tables that the restore is applied to. Other tables that are not archived describe the lost cluster,
 and are dropped: deduplication, node owners, admission, groups, datacenters and mirrors."""

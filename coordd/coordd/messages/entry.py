@@ -2,7 +2,7 @@
 
     0                               no operation: the first entry of a new leader
     1 | header | command            a command of a client, see `command.py`
-    1 | header | author | command   the same while keys have versions, from feature level 15 on
+    1 | header | author | command   the same with the sender's accessor, from feature level 15 on
     2 | configuration               a change of the cluster's members
 
 The consensus core only looks at the first byte, and decodes configurations. The leader adds the
@@ -49,7 +49,7 @@ class CommandHeader(msgspec.Struct, frozen=True):
     lowest: int = 0
     """The client's lowest outstanding sequence number. Cached replies below it may be deleted."""
     author: str = ""
-    """The accessor of the sender's token, for key versions."""
+    """The accessor of the sender's token, for the timeline and key versions."""
 
 
 pack_header: Callable[[int, int, int, int], bytes] = partial(_HEADER.pack, COMMAND)

@@ -1,4 +1,4 @@
-"""The timeline: past events of nodes, services, checks, servers, locks and keys
+"""The timeline: past events of nodes, services, checks, servers, locks, keys and access
 (`state/events`)."""
 
 from typing import Annotated
@@ -7,11 +7,15 @@ import msgspec
 
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, CommandOfLevel12, RecordShape, Row, Wire
+from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
 MAX_ROWS = 500
 KEPT_EVENTS = 16_384
-"""How many events the state keeps. Changing it needs a feature level."""
+"""How many events the state keeps, and how many changes of access besides. Changing it needs a
+feature level."""
+ACCESS_KINDS = frozenset(("policy", "role", "token", "auth method", "binding rule", "acl"))
+"""The kinds of events that are changes of access. They require `acl:read`."""
 
 
 class NoteLeader(CommandOfLevel7, frozen=True, tag="nl"):
@@ -44,6 +48,11 @@ class Before(RecordShape, frozen=True):
     node: str = ""
     service: str = ""
     text: str = ""
+    accessor: Annotated[str, since(18)] = ""
+    author: Annotated[str, since(18)] = ""
+    place: Annotated[int, msgspec.Meta(ge=0, le=1 << 60), since(18)] = 0
+    """The row's position, instead of its number (`BringPast.first`). Cursors show positions, so
+    changes of access must fit between the other rows without moving them."""
 
 
 class BringPast(CommandOfLevel9, frozen=True, tag="bp"):
@@ -72,6 +81,9 @@ class ListTimeline(Wire, frozen=True, tag="qtl"):
     """The `next` cursor of the previous page."""
     limit: int = 100
     """Maximum number of rows, up to 500."""
+    by: str = ""
+    """Only events with this `by` or accessor. It excludes `lock` and `key`. Servers and agents of 0.9
+    drop this field, so pass the result to `require_author_filter`."""
 
 
 class TimelineEvent(Row, frozen=True):
@@ -81,7 +93,7 @@ class TimelineEvent(Row, frozen=True):
     """The log index; 0 for an event imported from a backup. For a lock holder: its fencing
     token."""
     kind: str
-    """node, service, check, server, lock or key."""
+    """node, service, check, server, lock, key, or one of `ACCESS_KINDS`."""
     name: str
     what: str
     """The event in a word or two; for a check, its new status or "removed"."""
@@ -89,6 +101,9 @@ class TimelineEvent(Row, frozen=True):
     service: str = ""
     text: str = ""
     """The beginning of a check's output, the reason for maintenance or a forced release, or who held the lock."""
+    by: str = ""
+    """The name or description of the token that caused the event, or else its accessor; "" if unknown."""
+    accessor: str = ""
 
 
 class Timeline(Wire, frozen=True, tag="rtl"):
@@ -97,3 +112,5 @@ class Timeline(Wire, frozen=True, tag="rtl"):
     """Cursor of the next page; "" on the last page. An empty page may still have a next page."""
     reached: int = 0
     """The scan has covered all events since this time; 0 on the last page."""
+    by: str = ""
+    """The query's `by`, which confirms that the rows were filtered."""

@@ -20,6 +20,7 @@ change to what it names.
     ("servers",)                         the members and their statuses, from feature level 15 on
     ("versions",)                        any version of a key, and the prefixes that have them
     ("timeline",)                        what has happened
+    ("access-events",)                   the timeline's changes of access, from feature level 18 on
     ("datacenters",)                     joined datacenters
     ("groups",)                          groups, and where keys live
 

@@ -27,3 +27,4 @@ def test_restore_includes_the_timeline_although_it_replaces_the_tokens(tmp_path:
         run(new, roots[1], "backup", "restore", str(saved), "--lower-indexes")
         timeline = run(new, roots[0], "timeline")
         assert timeline.count("leads") == 2, timeline
+        assert (timeline.count("bootstrapped"), timeline.count("restored")) == (1 + secured, 1), timeline

@@ -27,6 +27,7 @@ from coordd.messages.acl import AclSetToken
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvGet
+from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.server.settings import ServerSettings
 from coordd.state.backups import loading
 from coordd.state.machine import Machine
@@ -244,3 +245,17 @@ def test_disk_space_of_a_replay_does_not_grow_with_the_log(tmp_path: Path, monke
             point_in_time._apply(machine, (LoggedEntry(index, 1, put, 1) for index, put in enumerate(puts, 1)))
             sizes.append((tmp_path / f"{count}.db-wal").stat().st_size)
     assert sizes[1] < 2 * sizes[0]
+
+
+@pytest.mark.parametrize("level", [levels.AUTHORS - 1, levels.SUPPORTED])
+def test_timeline_keeps_its_authors_and_changes_of_access(tmp_path: Path, level: int) -> None:
+    lost = lost_state(level)
+    lost.done(first_token("root", ROOT, "Root"))
+    lost.author = "root"
+    lost.done(c.Register("n1", "10.0.0.1"))
+    lost.done(c.AclPutPolicy("shop", "{}"))
+    restore(settings := settings_in(tmp_path), backup_of(lost), ROOT)
+    with restored_state(settings) as state:
+        events = [(row.name, row.what, row.by) for row in state.get(Timeline, ListTimeline()).rows]
+    with_authors = [("backup", "restored", ""), ("shop", "created", "Root"), ("n1", "joined", "Root")]
+    assert events[:3] == (with_authors if level >= levels.AUTHORS else [("n1", "joined", "")])

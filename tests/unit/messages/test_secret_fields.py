@@ -30,7 +30,7 @@ AcquireLocks: session locks wait_ms user converts
 AddGroup: name known_as leader
 ArchiveInfo: index term time feature_level cluster cluster_id
 Autopilot: last_contact_ms max_trailing_logs min_quorum stabilization_ms
-Before: time kind name what node service text
+Before: time kind name what node service text accessor author place
 BeginRestore: id info
 BelongTo: name cluster_id servers known_as
 BringPast: first rows history

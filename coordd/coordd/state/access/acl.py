@@ -25,6 +25,7 @@ from coordd.state.access.schema import (
     TokenDetailsRow,
     TokenRow,
 )
+from coordd.state.events import access_events, authors
 from coordd.state.file.tables import Table
 from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json
@@ -66,6 +67,7 @@ def start(rows: Rows, command: AclBootstrap | acl.AclStart) -> Done:
     elif rows.acl_enabled:  # an operator bootstraps again, from a server's host
         rows.acl_settings.put(AclSettingsRow(_SETTINGS, "deny", rows.index))
     rows.acl_enabled = rows.acl_enabled or rows.index
+    access_events.note(rows, "acl", _token_name(rows, accessor), "bootstrapped", accessor)
     invalidation.all_tokens(rows)
     rows.touch("acl")
     return Done(rows.index)
@@ -91,6 +93,11 @@ def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
 
 
 def configure(rows: Rows, command: acl.AclConfigure) -> Done:
+    if command.disabled == bool(rows.acl_enabled):
+        what, text = ("disabled", "") if command.disabled else ("enabled", f"default policy {command.default}")
+        access_events.note(rows, "acl", "access control", what, text)
+    elif command.default != default_policy(rows):
+        access_events.note(rows, "acl", "default policy", "changed", f"to {command.default}")
     rows.acl_settings.put(AclSettingsRow(_SETTINGS, command.default, started(rows)))
     rows.acl_enabled = 0 if command.disabled else rows.acl_enabled or rows.index
     if command.disabled or command.default == "allow":
@@ -137,10 +144,12 @@ def put_policy(rows: Rows, command: AclPutPolicy) -> Done:
     old = rows.policies.get(command.name)
     if old is None and rows.feature_level >= levels.BUILTIN_POLICIES and builtin(command.name) is not None:
         raise Refused(Invalid.BUILTIN_POLICY, command.name)
+    content = _policy_content(rows, old)
     _write_policy(rows, old, command.name, command.description, command.rules)
     details = rows.policy_details.get(command.name)
     if details is not None:
         rows.policy_details.put(details._replace(text=""))
+    _note_policy(rows, command.name, content, command.name)
     return Done(rows.index)
 
 
@@ -163,6 +172,7 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     same_name = rows.policies.get(command.name)
     if same_name is not None and (before is None or before.name != command.name):
         raise Refused(Conflict.POLICY_EXISTS, command.name)
+    content = _policy_content(rows, before)
     if before is not None and before.name != command.name:
         rows.policies.delete(before.name)
         rows.policy_details.delete(before.name)
@@ -170,6 +180,7 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     _write_policy(rows, before, command.name, command.description, command.rules)
     datacenters = to_json(command.datacenters)
     rows.policy_details.put(PolicyDetailsRow(command.name, command.id, text, datacenters, int(command.here)))
+    _note_policy(rows, command.name, content, before.name if before is not None else "")
     return Done(rows.index)
 
 
@@ -232,7 +243,18 @@ def _write_policy(rows: Rows, old: PolicyRow | None, name: str, description: str
     rows.touch("acl")
 
 
+def _policy_content(rows: Rows, policy: PolicyRow | None) -> object:
+    """Return what a write must change to get a row in the timeline."""
+    return policy and (policy._replace(modify_index=0), rows.policy_details.get(policy.name))
+
+
+def _note_policy(rows: Rows, name: str, old_content: object, old_name: str) -> None:
+    content = _policy_content(rows, rows.policies.get(name))
+    access_events.note_write(rows, "policy", name, old_content, content, access_events.renamed(old_name, name))
+
+
 def _drop_policy(rows: Rows, name: str) -> None:
+    access_events.note(rows, "policy", name, "deleted")
     rows.policies.delete(name)
     rows.policy_details.delete(name)
     rows.touch("acl")
@@ -273,7 +295,9 @@ def put_token(rows: Rows, command: AclPutToken) -> Done:
     details = rows.token_details.get(command.accessor)
     if not command.management:
         token_size.check(rows, command.policies, from_json(details.roles) if details is not None else ())
+    content, name = _token_content(rows, command.accessor), authors.name_of(rows, command.accessor)
     _write_token(rows, command)
+    _note_token(rows, command.accessor, content, name)
     return Done(rows.index)
 
 
@@ -298,6 +322,7 @@ def set_token(rows: Rows, command: acl.AclSetToken) -> Done:
     management = command.management or len(policies) < len(command.grants.policies)
     if not management:
         token_size.check(rows, policies, command.roles)
+    content, name = _token_content(rows, command.accessor), authors.name_of(rows, command.accessor)
     _write_token(rows, AclPutToken(command.accessor, command.secret_hash, policies, command.description, management))
     old = rows.token_details.get(command.accessor)
     sealed = old if not command.secret_hash else None
@@ -315,6 +340,8 @@ def set_token(rows: Rows, command: acl.AclSetToken) -> Done:
             key=command.key or (sealed.key if sealed is not None else ""),
         )
     )
+    if rows.author or not _is_login(rows, command.accessor):  # the leader proposes a login without an author
+        _note_token(rows, command.accessor, content, name)
     return Done(rows.index)
 
 
@@ -323,8 +350,33 @@ def delete_token(rows: Rows, command: AclDeleteToken) -> Done:
     if old is None:
         return Done(rows.index)
     require_other_management_token(rows, {command.accessor})
+    if rows.author != command.accessor or not _is_login(rows, command.accessor):  # otherwise it is a logout
+        access_events.note(rows, "token", _token_name(rows, command.accessor), "deleted", command.accessor)
     drop_token(rows, command.accessor)
     return Done(rows.index)
+
+
+def _is_login(rows: Rows, accessor: str) -> bool:
+    """Return whether an auth method issued the token. Logins and logouts get no row in the timeline,
+    because those of CI jobs would push out all other rows."""
+    details = rows.token_details.get(accessor)
+    return details is not None and rows.auth_methods.get(details.method) is not None
+
+
+def _token_name(rows: Rows, accessor: str) -> str:
+    return authors.name_of(rows, accessor).strip() or accessor
+
+
+def _token_content(rows: Rows, accessor: str) -> object:
+    """Return what a write must change to get a row in the timeline. Sealing the same secret again does not count."""
+    token, details = rows.tokens.get(accessor), rows.token_details.get(accessor)
+    return token and (token._replace(modify_index=0), details and details._replace(sealed="", key=""))
+
+
+def _note_token(rows: Rows, accessor: str, old_content: object, old_name: str) -> None:
+    name = _token_name(rows, accessor)
+    text = ", ".join(filter(None, (accessor, access_events.renamed(old_name.strip(), name))))
+    access_events.note_write(rows, "token", name, old_content, _token_content(rows, accessor), text)
 
 
 def expire_tokens(rows: Rows, command: acl.AclExpireTokens) -> Done:

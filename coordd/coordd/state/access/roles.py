@@ -18,6 +18,7 @@ from coordd.state.access.acl import (
     require_other_management_token,
 )
 from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
+from coordd.state.events import access_events
 from coordd.state.file.tables import Table
 from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, columns, from_json, to_json
@@ -36,7 +37,10 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
         raise Refused(Conflict.ROLE_EXISTS, command.name)
     created = old.create_index if old is not None else rows.index
     named = command.id, command.name, command.description, links_column(rows, command.grants.policies)
-    rows.roles.put(RoleRow(*named, *identity_columns(command.grants), created, rows.index))
+    new = RoleRow(*named, *identity_columns(command.grants), created, rows.index)
+    rows.roles.put(new)
+    text = access_events.renamed(old.name if old is not None else "", new.name)
+    access_events.note_write(rows, "role", new.name, old and old._replace(modify_index=rows.index), new, text)
     invalidation.role(rows, command.id)
     rows.touch("acl")
     return Done(rows.index)
@@ -47,6 +51,7 @@ def remove_role(rows: Rows, command: acl.AclRemoveRole) -> Done:
         return Done(rows.index)
     for policy in from_json(role.policies):
         permission_changes.record_unlinking(rows, policy)
+    access_events.note(rows, "role", role.name, "deleted")
     rows.roles.delete(command.id)
     invalidation.role(rows, command.id)
     for token in rows.token_details.need_each(lookups.owners(rows, lookups.TOKENS_BY_ROLE, command.id)):
@@ -68,7 +73,7 @@ def set_method(rows: Rows, command: acl.AclSetMethod) -> Done:
         raise Refused(Invalid.AUTH_METHOD_CONFIG) from error
     if not 0 <= command.max_ttl_ms < 1 << 53:
         raise Refused(Invalid.MAX_TOKEN_TTL_RANGE)
-    return _put(rows, rows.auth_methods, AuthMethodRow, command.name, command)
+    return _put(rows, rows.auth_methods, AuthMethodRow, "auth method", command.name, command)
 
 
 def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
@@ -79,8 +84,11 @@ def remove_method(rows: Rows, command: acl.AclRemoveMethod) -> Done:
     tokens = set(map(str, rows.token_details.column("accessor", "WHERE method = ?", (command.name,))))
     if rows.feature_level >= levels.AUTH_METHOD_LOCKOUT:
         require_other_management_token(rows, tokens)
+    rules = rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,))
+    text = f"with its binding rules ({len(rules)}) and tokens ({len(tokens)})"
+    access_events.note(rows, "auth method", command.name, "deleted", text)
     rows.auth_methods.delete(command.name)
-    for rule in rows.binding_rules.select("WHERE method = ? ORDER BY id", (command.name,)):
+    for rule in rules:
         rows.binding_rules.delete(rule.id)
     for accessor in sorted(tokens):
         drop_token(rows, accessor)
@@ -95,19 +103,25 @@ def set_binding_rule(rows: Rows, command: acl.AclSetBindingRule) -> Done:
     check_text("description", command.description, 1024)
     if rows.auth_methods.get(command.method) is None:
         raise Refused(Invalid.UNKNOWN_AUTH_METHOD, command.method[:64])
-    return _put(rows, rows.binding_rules, BindingRuleRow, command.id, command)
+    return _put(rows, rows.binding_rules, BindingRuleRow, "binding rule", command.id, command, f"of {command.method}")
 
 
 def remove_binding_rule(rows: Rows, command: acl.AclRemoveBindingRule) -> Done:
-    if rows.binding_rules.delete(command.id):
+    if (rule := rows.binding_rules.get(command.id)) is not None:
+        access_events.note(rows, "binding rule", rule.id, "deleted", f"of {rule.method}")
+        rows.binding_rules.delete(rule.id)
         rows.touch("acl")
     return Done(rows.index)
 
 
-def _put(rows: Rows, table: Table[Any], row: type[Any], key: str, command: msgspec.Struct) -> Done:
-    """Store the command's fields as a row, with the indexes of its creation and of this change."""
+def _put(
+    rows: Rows, table: Table[Any], row: type[Any], kind: str, key: str, command: msgspec.Struct, text: str = ""
+) -> Done:
+    """Store the command's fields as a row, with the indexes of its creation and of this change.
+    `kind` and `text` are for the timeline."""
     old = table.get(key)
     created = old.create_index if old is not None else rows.index
-    table.put(row(*columns(command), created, rows.index))
+    table.put(new := row(*columns(command), created, rows.index))
+    access_events.note_write(rows, kind, key, old and old._replace(modify_index=rows.index), new, text)
     rows.touch("acl")
     return Done(rows.index)

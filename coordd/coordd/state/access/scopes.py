@@ -110,7 +110,8 @@ def timeline(query: ListTimeline) -> Permissions:
         return ()
     if query.lock is not None:
         return tuple(Permission(kind, query.lock, "read", prefix=True) for kind in ("lock", "key"))
-    return (see("node", query.node), *(see(kind) for kind in ("service", "lock", "key")))
+    access = () if query.service or query.node else (Permission("acl", "", "read"),)
+    return (see("node", query.node), *(see(kind) for kind in ("service", "lock", "key")), *access)
 
 
 def transaction(query: ReadTransaction) -> Permissions:

@@ -7,7 +7,7 @@ never call it, because servers of different versions might disagree on the resul
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache, partial
-from itertools import islice
+from itertools import islice, starmap
 from typing import Any, TypeAlias, get_type_hints
 
 import msgspec
@@ -22,17 +22,19 @@ from coordd.messages.entry import UNREADABLE
 from coordd.messages.key_versions import Action
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.prepared_query import PreparedQuery
-from coordd.messages.timeline import MAX_ROWS, Before, BringPast
+from coordd.messages.timeline import ACCESS_KINDS, MAX_ROWS, Before, BringPast
 from coordd.state.backups import export
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.keys.versions.store import lost_ranges
-from coordd.state.schema import ARCHIVED, TABLES, ClockRow, LockGrantRow, TimelineRow
+from coordd.state.schema import ARCHIVED, TABLES, AccessEventRow, ClockRow, LockGrantRow, TimelineAuthorRow, TimelineRow
 
 Reader: TypeAlias = Callable[[str], object]
 """Parses a column value. Raises one of `_PARSE_ERRORS` if it is malformed."""
 _PARSE_ERRORS = (*UNREADABLE, InvalidError)
 _SHOWN = 200
+_PLACE_STEP = 1 << 16
+"""The distance of imported timeline rows. All changes of access fit between two of them."""
 
 
 def _json(kind: Any) -> Reader:
@@ -114,16 +116,26 @@ def past(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[BringPast
     kept = next((KeyHistoryRow._make(row) for row in rows("key_history")), None)
     if kept is not None and kept.enabled:
         yield BringPast(1, history=SetHistory(True, kept.keep_ms, kept.keep_bytes))
-    clock = WallClock([ClockRow(*row) for row in rows("clock")])
-    happened = (TimelineRow(*row) for row in rows("timeline"))
-    before = (
-        Before(clock(event.time), event.kind, event.name, event.what, event.node, event.service, event.text)
-        for event in happened
-    )
+    before = _events(rows)
     first = 1
     while batch := tuple(islice(before, MAX_ROWS)):
         yield BringPast(first, batch)
         first += len(batch)
+
+
+def _events(rows: Callable[[str], Iterable[tuple[Any, ...]]]) -> Iterator[Before]:
+    """Yield an archive's timeline, oldest event first. An archive without authors needs no field of
+    feature level 18."""
+    clock = WallClock([ClockRow(*row) for row in rows("clock")])
+    authors = {row[:2]: row[2:] for row in starmap(TimelineAuthorRow, rows("timeline_authors"))}
+    access = list(starmap(AccessEventRow, rows("access_events")))
+    others = [AccessEventRow(*row, *authors.get(row[:2], ("", ""))) for row in starmap(TimelineRow, rows("timeline"))]
+    place = 0
+    for event in sorted(others + access):
+        if authors or access:
+            place = place + 1 if event.kind in ACCESS_KINDS else (place // _PLACE_STEP + 1) * _PLACE_STEP
+        subject = event.kind, event.name, event.what, event.node, event.service
+        yield Before(clock(event.time), *subject, event.text, event.accessor, event.author, place)
 
 
 def _column_error(table: str, row: tuple[Any, ...]) -> str:

@@ -1,18 +1,20 @@
-"""The timeline: a history of changes to nodes, services, checks, servers, locks and keys.
+"""The timeline: a history of changes to nodes, services, checks, servers, locks, keys and access.
 
 Applying a command appends rows, and the oldest beyond `Limits.timeline` are dropped. The Raft log
 is no substitute: it records requests rather than effects, and is soon compacted.
 
 High-volume events come from other tables: key changes from the MVCC history (`mvcc.py`), if
 enabled, and lock holders from `lock_grants`. The timeline itself records only locks lost to session
-invalidation or forced release.
+invalidation or forced release. From feature level 18 on, a row that a client caused has its author
+in `timeline_authors`, and pages include the changes of access (`access_events.py`).
 
-A row is visible to tokens that may read its subject. Leadership and membership changes are public.
-Key changes require read access to the whole prefix, like an etcd watch. A page cursor reveals when
-something happened, but no hidden names.
+A row and its author are visible to tokens that may read its subject. Leadership and membership
+changes are public. Key changes require read access to the whole prefix, like an etcd watch. A page
+cursor reveals when something happened, but no hidden names. Changes of access require `acl:read`,
+and affect no cursor without it.
 
-A page has at most 500 rows and scans at most 1,000 rows or 10,000 key changes, so an empty page may
-still have a successor. Below feature level 7 the table is empty.
+A page has at most 500 rows and scans at most 1,000 rows of each table or 10,000 key changes, so an
+empty page may still have a successor. Below feature level 7 the table is empty.
 """
 
 from collections.abc import Callable
@@ -22,12 +24,16 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.messages import levels
+from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
+from coordd.errors import ConflictError, InvalidError
+from coordd.messages import levels, reasons
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.timeline import (
+    ACCESS_KINDS,
     MAX_ROWS,
+    Before,
     BringPast,
     ListTimeline,
     NoteLeader,
@@ -35,14 +41,14 @@ from coordd.messages.timeline import (
     Timeline,
     TimelineEvent,
 )
-from coordd.state.events import wall_clock
+from coordd.state.events import access_events, authors, wall_clock
 from coordd.state.file.stored_table import SqlValue
 from coordd.state.keys import mvcc
 from coordd.state.keys.ranges import keys_within
 from coordd.state.limits import MAX_TIME, check_name
 from coordd.state.locks.holders import user_of
 from coordd.state.rows import Rows
-from coordd.state.schema import TimelineRow
+from coordd.state.schema import AccessEventRow, TimelineAuthorRow, TimelineRow
 from coordd.state.topics import prefix_range
 from coordd.types import Configuration, server_name
 
@@ -55,7 +61,10 @@ _KEYS_SEARCHED = 10_000
 _LAST = 1 << 62
 _MAX_SCANNED = 1_000
 """Rows scanned per page."""
-_COLUMNS = ", ".join(TimelineRow._fields)
+_WITH_AUTHORS = f"""
+    SELECT {", ".join(TimelineRow._fields)}, coalesce(accessor, ''), coalesce(author, '')
+    FROM timeline LEFT JOIN timeline_authors USING (entry, place)"""  # noqa: S608  constant SQL fragments
+_NEWEST_FIRST = "ORDER BY entry DESC, place DESC LIMIT ?"
 _HOLDERS = """
     SELECT * FROM (SELECT since AS time, token, 0 AS place, name, 'taken' AS what, user, session, '' AS reason
         FROM lock_grants WHERE {by_name}since > 0 AND ({by_name}since, token, name) < (?, ?, ?){also}
@@ -81,12 +90,17 @@ def note(rows: Rows, kind: str, name: str, what: str, *, node: str = "", service
     rows.happened += 1
     text = text[:_MAX_TEXT]
     rows.timeline.add(TimelineRow(rows.index, rows.happened, rows.now, kind, node, service, name, what, text))
+    if rows.author and rows.feature_level >= levels.AUTHORS:
+        rows.timeline_authors.add(TimelineAuthorRow(rows.index, rows.happened, rows.author, authors.of_command(rows)))
     _drop_old(rows)
 
 
 def _drop_old(rows: Rows) -> None:
     if rows.timeline.count >= rows.limits.timeline + _DROPPED_AT_ONCE:
         rows.timeline.remove_first(lambda _: True, rows.timeline.count - rows.limits.timeline)
+        if rows.timeline_authors.count:
+            (oldest,) = rows.timeline.select("ORDER BY entry, place LIMIT 1")
+            rows.timeline_authors.remove_first(lambda row: row[:2] < oldest[:2], rows.timeline_authors.count)
     rows.touch(TOPIC)
 
 
@@ -110,15 +124,42 @@ def note_leader_move(rows: Rows, command: NoteLeaderMove) -> Done:
 def import_timeline(rows: Rows, command: BringPast) -> Done:
     """Import another cluster's timeline. Its rows get entry 0, so they sort before all local
     rows."""
-    for place, event in enumerate(command.rows, command.first):
-        strings = (event.kind, event.node, event.service, event.name, event.what, event.text)
-        if event.kind not in _KINDS or max(map(len, strings)) > _MAX_BEFORE:
-            raise Refused(Invalid.UNREADABLE_TIMELINE_ROW)
-        rows.timeline.put(TimelineRow(0, place, event.time, *strings))
+    if rows.feature_level >= levels.AUTHORS:
+        _import_with_authors(rows, command)
+    else:
+        for place, event in enumerate(command.rows, command.first):
+            rows.timeline.put(_imported(event, place, _KINDS))
     _drop_old(rows)
     if command.history is not None:
         return mvcc.configure(rows, command.history)
     return Done(rows.index)
+
+
+def _import_with_authors(rows: Rows, command: BringPast) -> None:
+    """Import a batch. The first batch drops earlier imports, whose positions would mix with the new ones."""
+    kinds, numbered = _KINDS | ACCESS_KINDS, enumerate(command.rows, command.first)
+    imported = [_imported(event, event.place or number, kinds) for number, event in numbered]
+    if imported and command.first == 1:
+        for table in (rows.timeline, rows.timeline_authors, rows.access_events):
+            table.remove_first(lambda row: row.entry == 0, table.count)
+    for event, row in zip(command.rows, imported, strict=True):
+        if event.kind in ACCESS_KINDS:
+            rows.access_events.put(AccessEventRow(*row, event.accessor, event.author))
+            continue
+        rows.timeline.put(row)
+        if event.accessor:
+            rows.timeline_authors.put(TimelineAuthorRow(0, row.place, event.accessor, event.author))
+        else:
+            rows.timeline_authors.delete(0, row.place)
+    access_events.drop_old(rows)
+
+
+def _imported(event: Before, place: int, kinds: frozenset[str]) -> TimelineRow:
+    """Return the row for an imported event. Raises: Refused."""
+    strings = (event.kind, event.node, event.service, event.name, event.what, event.text)
+    if event.kind not in kinds or max(map(len, (*strings, event.accessor, event.author))) > _MAX_BEFORE:
+        raise Refused(Invalid.UNREADABLE_TIMELINE_ROW)
+    return TimelineRow(0, place, event.time, *strings)
 
 
 def note_servers(rows: Rows, before: Configuration, after: Configuration) -> None:
@@ -134,9 +175,11 @@ def note_servers(rows: Rows, before: Configuration, after: Configuration) -> Non
 
 
 def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: str) -> Timeline:
-    """Return a page. Raises: Refused."""
+    """Return a page. Raises: Refused, ConflictError, InvalidError."""
     if sum((bool(query.service), bool(query.node), query.lock is not None, query.key is not None)) > 1:
         raise Refused(Invalid.TOO_MANY_TIMELINE_FILTERS)
+    if query.by:
+        _check_author_filter(rows, query)
     maximum = max(1, min(query.limit, MAX_ROWS))
     if query.key is not None:
         page = _keys(rows, query, maximum)
@@ -146,7 +189,18 @@ def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: st
         page = _events(rows, query, maximum, authorizer)
     clock = wall_clock.WallClock(rows)
     shown = tuple(replace(event, time=clock(event.time)) for event in page.rows)
-    return Timeline(shown, page.next, clock(page.reached))
+    return Timeline(shown, page.next, clock(page.reached), query.by)
+
+
+def _check_author_filter(rows: Rows, query: ListTimeline) -> None:
+    if query.lock is not None or query.key is not None:
+        raise InvalidError("by can't be combined with lock or key")
+    if rows.feature_level < levels.AUTHORS:
+        raise ConflictError(
+            f"filtering the timeline by author needs feature level {levels.AUTHORS:d}, the cluster is at"
+            f" {rows.feature_level}: finish the upgrade of the servers",
+            reason=reasons.FEATURE_LEVEL_TOO_LOW,
+        )
 
 
 def _parse_cursor(text: str, numbers: int) -> tuple[int, ...]:
@@ -168,19 +222,30 @@ def _events(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authorize
         of_node = "service = '' AND node <> '' AND kind <> 'service'"  # a drain can end after its instance is gone
         where = f"(service = ? COLLATE NOCASE OR ({of_node} AND EXISTS ({runs_there}))) AND "
         values = (query.service, query.service)
-    window, first, end = _window(rows, "timeline", "entry", query.after, _MAX_SCANNED)
-    matches = rows.look(
-        f"SELECT {_COLUMNS} FROM timeline WHERE {where}{window} ORDER BY entry DESC, place DESC LIMIT ?",  # noqa: S608
-        (*values, *first, maximum + 1 if authorizer.unrestricted else -1),
-    )
+    has_access = not where and authorizer.allows("acl", "", "read")
+    tables = ("timeline", "access_events") if has_access else ("timeline",)
+    # The shorter window bounds the scan of both tables.
+    window, first, end = max(_window(rows, table, "entry", query.after, _MAX_SCANNED) for table in tables)
+    limit = maximum + 1 if authorizer.unrestricted and not query.by else -1
+    matches = rows.look(f"{_WITH_AUTHORS} WHERE {where}{window} {_NEWEST_FIRST}", (*values, *first, limit))
     if query.service and not authorizer.allows("service", query.service, "read"):
         matches = []  # rows of its nodes would reveal where it runs
-    seen = [row for row in map(TimelineRow._make, matches) if _is_seen(row, authorizer)][: maximum + 1]
-    shown = [
-        TimelineEvent(row.time, row.entry, row.kind, row.name, row.what, row.node, row.service, row.text)
-        for row in seen
-    ]
-    return _page(shown, maximum, lambda at: f"{seen[at].entry} {seen[at].place}", end)
+    seen = [row for row in map(AccessEventRow._make, matches) if _is_seen(row, authorizer)]
+    if has_access:
+        seen += rows.access_events.select(f"WHERE {window} {_NEWEST_FIRST}", (*first, limit))
+    if by := ANONYMOUS if query.by == ANONYMOUS_ID else query.by:
+        seen = [row for row in seen if by in (row.accessor, _by(row))]
+    seen = sorted(seen, reverse=True)[: maximum + 1]
+    return _page(list(map(_event, seen)), maximum, lambda at: f"{seen[at].entry} {seen[at].place}", end)
+
+
+def _event(row: AccessEventRow) -> TimelineEvent:
+    subject = row.kind, row.name, row.what, row.node, row.service
+    return TimelineEvent(row.time, row.entry, *subject, row.text, _by(row), row.accessor)
+
+
+def _by(row: AccessEventRow | TimelineAuthorRow) -> str:
+    return row.author.strip() or row.accessor
 
 
 def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[str, tuple[int, ...], _End]:
@@ -195,7 +260,7 @@ def _window(rows: Rows, table: str, entry: str, after: str, size: int) -> tuple[
     return window, (*last, first, place), (f"{first} {place}", time) if boundary else _NO_MORE
 
 
-def _is_seen(row: TimelineRow, authorizer: Authorizer) -> bool:
+def _is_seen(row: AccessEventRow, authorizer: Authorizer) -> bool:
     if row.kind in ("lock", "key"):
         return authorizer.allows(row.kind, row.name, "read")
     return authorizer.sees(row.node, row.service)
@@ -234,10 +299,13 @@ def _holders(rows: Rows, query: ListTimeline, maximum: int, authorizer: Authoriz
         looked = before or looked
     may_see = cache(lambda kind, name: name.startswith(prefix) and authorizer.allows(kind, name, "read"))
     seen = [row for row in looked if may_see("key" if row[2] > 1 else "lock", row[3])][: maximum + 1]
-    shown = [
-        TimelineEvent(time, token, "key" if place > 1 else "lock", name, what, text=reason or described(user, session))
-        for time, token, place, name, what, user, session, reason in seen
-    ]
+    shown = []
+    for time, token, place, name, what, user, session, reason in seen:
+        event = TimelineEvent(time, token, "lock", name, what, text=reason or described(user, session))
+        if place > 1:  # a row of `timeline`
+            author = rows.timeline_authors.get(token, place - 1) or TimelineAuthorRow(0, 0, "", "")
+            event = replace(event, kind="key", by=_by(author), accessor=author.accessor)
+        shown.append(event)
     return _page(shown, maximum, lambda at: " ".join(map(str, seen[at][:4])), end)
 
 

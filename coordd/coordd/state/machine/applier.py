@@ -362,7 +362,7 @@ class Applier(StateView):
         if rows.now >= rows.next_due:
             locks.note_due(rows, only_key_delays=is_isolated)
         known = self.clients.known_result(header) if header.client else None
-        rows.author, rows.is_tree_deletion = header.author, type(command) is KvDeleteTree
+        rows.author, rows.author_name, rows.is_tree_deletion = header.author, None, type(command) is KvDeleteTree
         result = self._run(command, guarded) if known is None else known
         rows.author = ""
         if is_tick := type(command) is ExpireClients:

@@ -1,4 +1,4 @@
-"""The leader stamps the author of each write that may become a version."""
+"""The leader stamps the author of each write that may become a version or a row of the timeline."""
 
 import pytest
 
@@ -7,6 +7,7 @@ from coordd.messages import key_versions as m
 from coordd.messages import keyspace as k
 from coordd.messages.client import Read
 from coordd.messages.entry import command_view, decode_command, pack_author
+from coordd.messages.lock import WantedLock
 from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 from tests.support.server.builders import write
 from tests.support.server.harness import MakeServer, RequestHarness, code
@@ -98,3 +99,15 @@ def test_settings_and_purge_need_an_operator_who_may_write_the_keys(leader: Requ
 def test_versions_need_read_permission_on_their_key(leader: RequestHarness) -> None:
     codes = [code(leader.request(Read(m.ListVersions("mine/a")), token=token)) for token in (NOBODY, USER)]
     assert codes == ["denied", "ReadResult"]
+
+
+def test_without_versions_only_ordinary_writes_lack_an_author(leader: RequestHarness) -> None:
+    def author(command: c.Command) -> str:
+        leader.write_all(command, token=ROOT)
+        return decode_command(leader.node.machine.held[-1][1])[0].author
+
+    locks = c.AcquireLocks("s", (WantedLock("job"),)), c.ReleaseLocks("s", ("job",))
+    assert author(c.CreateSession("s", "", ttl_ms=10_000, node_checks=())) == "root"
+    for ordinary in (c.KvPut("a", b""), c.KvDelete("a"), k.KvChange(k.Put("a", b"")), *locks):
+        assert author(ordinary) == ""
+    assert author(c.AclPutPolicy("p", "{}")) == "root"

@@ -102,7 +102,7 @@ def test_timeline_is_imported_into_another_cluster() -> None:
         "clock": [ClockRow(100, 2, 5)],
         "timeline": [TimelineRow(n, 1, 100 + n, "node", "a", "", "a", "joined", "") for n in range(MAX_ROWS + 1)],
     }
-    settings, first, rest = past(lambda table: tables[table])
+    settings, first, rest = past(lambda table: tables.get(table, []))
     assert settings.history == SetHistory(True, 60_000, 1 << 20)
     assert (len(first.rows), first.rows[0]) == (MAX_ROWS, Before(105, "node", "a", "joined", "a"))
     assert (rest.first, len(rest.rows)) == (MAX_ROWS + 1, 1)

@@ -91,7 +91,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) 
         "kept_aside",
     }
     cluster_bound |= {"groups", "homes", "offers", "datacenter_tokens"}
-    cluster_bound |= {"clock", "timeline"}  # The timeline belongs to this cluster.
+    cluster_bound |= {"clock", "timeline", "timeline_authors", "access_events"}  # The timeline belongs to this cluster.
     tables = {name for name in state.machine.row_counts if not name.startswith("restored_")}
     assert tables == ARCHIVED | log_bound | transient | cluster_bound
 

@@ -231,6 +231,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
         lambda machine: key_versions.ListVersions("keys/7/", True, machine.applied), after=(c.KvDeleteTree("keys/7/"),)
     ),
     Case(ListTimeline(limit=5), _TIMELINE),
+    Case(ListTimeline(by="nobody"), _TIMELINE),
     Case(ListTimeline(service="service-7", limit=5), _TIMELINE),
     Case(ListTimeline(node="node-7", limit=5), _TIMELINE),
     Case(ListTimeline(lock="lock-7", limit=5), _TIMELINE),

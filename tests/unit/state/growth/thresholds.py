@@ -9,13 +9,14 @@ from types import ModuleType
 
 import coordd.state
 from coordd.state import leader_queries, pages
-from coordd.state.events import timeline, wall_clock
+from coordd.state.events import access_events, timeline, wall_clock
 from coordd.state.file import row_cache, tables
 from coordd.state.keys import kv, mvcc, mvcc_reads, read_ahead, retention
 from coordd.state.limits import Limits
 from coordd.state.services import catalog
 
 LOWERED: dict[ModuleType, dict[str, int]] = {
+    access_events: {"_DROPPED_AT_ONCE": 1},
     kv: {"_FLUSH_KEYS": 1},
     leader_queries: {"_MAX_COUNTED": 4},
     mvcc: {"MIN_BYTES": 1},
@@ -46,6 +47,7 @@ def lowered_limits(size: int) -> Limits:
 
 
 CROSSED = {
+    "events/access_events.py:drop_old",
     "events/timeline.py:_drop_old",
     "events/wall_clock.py:note",
     "file/tables.py:access_path",
