@@ -23,7 +23,7 @@ from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import AddServerRequest, BootstrapRequest, Info, InfoRequest, Ok, Servers, ServersRequest
 from coordd.messages.command import Done
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenInfo, TokenRules, Tokens
-from coordd.messages.timeline import KEPT_EVENTS, MAX_ROWS, ListTimeline, Timeline
+from coordd.messages.timeline import ACCESS_KINDS, KEPT_EVENTS, MAX_ROWS, ListTimeline, Timeline
 from coordd.processes.advice import shell_command
 from coordd.resolver.host_address import advertise_address, source_towards
 from coordd.resolver.hosts import is_numeric
@@ -159,7 +159,8 @@ def may_have_been_member(link: Link, name: str, cluster_id: str) -> bool:
         recent = [event for event in page.rows if event.index and event.time >= began]
         if any((event.kind, event.name) == ("server", name) and event.what != "left" for event in recent):
             return True
-        count, cursor = count + len(recent), page.next
+        count += sum(event.kind not in ACCESS_KINDS for event in recent)  # changes of access have their own limit
+        cursor = page.next
         if len(recent) < len(page.rows) or not cursor:
             break
     return count >= KEPT_EVENTS
