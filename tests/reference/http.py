@@ -52,7 +52,7 @@ _WITHOUT_EXPERIMENT = {
     "GET /v1/catalog/services": "filtered by `service:read`; with `filter` or `node-meta`, also by `node:read`",
     "GET /v1/coordd/keys/versions": "`key:read`; with `recurse`, the versions and `Enabled` are filtered by it",
     "GET /v1/coordd/timeline": (
-        "filtered by `node:read`, `service:read`; with `lock`, by `key:read` and `lock:read` instead;"
+        "filtered by `node:read`, `service:read`, `acl:read`; with `lock`, by `key:read` and `lock:read` instead;"
         " with `key`, it requires `key:read` on the whole prefix"
     ),
     "POST /v1/coordd/request": "those of the request in the body",

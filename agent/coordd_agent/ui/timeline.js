@@ -1,4 +1,4 @@
-// The timeline: events of services, nodes, servers, locks and keys, newest first.
+// The timeline: events of services, nodes, servers, locks, keys and access, newest first.
 
 import { Settings } from "./address.js";
 import { follow, get } from "./api.js";
@@ -9,7 +9,7 @@ import { List } from "./list.js";
 const PAGE = 100;
 
 /** The timeline's subjects, keyed by query parameter. Locks and keys match by prefix. */
-const ABOUT = { "": "everything", service: "the service", node: "the node", lock: "locks that begin with", key: "keys that begin with" };
+const ABOUT = { "": "everything", service: "the service", node: "the node", lock: "locks that begin with", key: "keys that begin with", by: "changes by" };
 
 export function timeline(main, _, report, signal) {
   const settings = new Settings();
@@ -18,9 +18,9 @@ export function timeline(main, _, report, signal) {
   const name = h("input", { "aria-label": "Name", value: settings.get(chosen), autocomplete: "off", hidden: !chosen });
   about.addEventListener("change", () => ((name.hidden = !about.value), about.value ? name.focus() : look()));
   const list = new List({
-    columns: ["Time", "Event", "Name", "Output"],
-    id: (one) => [one.Index, one.Kind, one.Name, one.Node, one.What].join(" "),
-    row: (one) => [clock(one.Time), badge(toneOf(one.What), one.What), named(one), one.Text],
+    columns: ["Time", "Event", "Name", "By", "Output"],
+    id: (one) => [one.Index || one.Time, one.Kind, one.Name, one.Node, one.What].join(" "),
+    row: (one) => [clock(one.Time), badge(toneOf(one.What), one.What), named(one), author(one), one.Text],
     words: (one) => [...Object.values(one), nameOf(one)].join(" "),
     empty: "No events, or this token may not read them.",
   });
@@ -84,6 +84,8 @@ export function timeline(main, _, report, signal) {
 
 /** An unresponsive node ranks like a critical check. */
 const toneOf = (what) => ({ silent: "critical", alive: "passing", "maintenance on": "warning", drained: "warning" })[what] ?? (STATUSES.includes(what) ? what : "none");
+
+const author = ({ By, Accessor }) => (By ? h("span", { title: Accessor }, By) : "");
 
 const nameOf = ({ Kind, Name }) => (Kind === "check" && Name === NODE_CHECK ? NODE_CHECK_LABEL : Name);
 

@@ -9,6 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from coordd.errors import HistoryOffError
+from coordd.messages.author_filter import require_author_filter
 from coordd.messages.durations import moment
 from coordd.messages.timeline import MAX_ROWS, ListTimeline, Timeline, TimelineEvent
 from coordd_cli.core.call import Call, UsageError, command
@@ -16,7 +17,7 @@ from coordd_cli.core.parsing import completion
 from coordd_cli.core.parsing.values import duration
 from coordd_cli.core.render import as_object, shortened
 
-_COLUMNS = ["time", "kind", "name", "what", "node", "service", "text"]
+_COLUMNS = ["time", "kind", "name", "what", "node", "service", "by", "text"]
 
 
 @command
@@ -41,20 +42,25 @@ def timeline(
         str | None,
         typer.Option(metavar="PREFIX", help="Show changes of keys with this prefix, if the watch history is enabled."),
     ] = None,
+    by: Annotated[
+        str, typer.Option(metavar="AUTHOR", help="Only what one token did: its accessor, or its name in the column BY.")
+    ] = "",
     last: Annotated[int | None, duration("Only what has happened within this time.", is_maximum=True)] = None,
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of rows.")] = 100,
 ) -> None:
     """What happened to the service web in the last ten minutes? coordctl timeline --service web --last 10m"""
     if sum((bool(service), bool(node), lock is not None, key is not None)) > 1:
         raise UsageError("give one of --service, --node, --lock and --key")
+    if by and (lock is not None or key is not None):
+        raise UsageError("--by can't be combined with --lock or --key")
     since = 0 if last is None else time.time_ns() - last * 10**6
-    request = ListTimeline(service, node, lock, key)
+    request = ListTimeline(service, node, lock, key, by=by)
     events = _pages(lambda query: call.link.read(query, Timeline), request, since, limit)
     if key is not None:
         events = sorted((*events, *_in_groups(call, key, since, limit)), key=lambda event: -event.time)[:limit]
     rows = [as_object(event) | {"time": moment(event.time)} for event in events]
     if not call.render.json:
-        rows = [row | {"text": shortened(row["text"])} for row in rows]
+        rows = [row | {column: shortened(row[column]) for column in ("by", "text")} for row in rows]
     call.render.rows(rows, _COLUMNS)
 
 
@@ -64,6 +70,7 @@ def _pages(
     events = list[TimelineEvent]()
     while len(events) < limit:
         page = read(replace(query, limit=min(limit - len(events), MAX_ROWS)))
+        require_author_filter(query, page)
         events += [event for event in page.rows if event.time >= since]
         query = replace(query, after=page.next)
         if not page.next or page.reached < since:

@@ -27,6 +27,8 @@ ROWS = [
         "Node": "dev",
         "Service": "web" if number % 2 else "db",
         "Text": HOSTILE,
+        "By": f"team-{number % 3}",
+        "Accessor": "accessor",
     }
     for number in range(150)
 ]
@@ -36,7 +38,8 @@ fetch = async (path, options) => {
   if (!path.includes("/v1/coordd/timeline")) return ask(path, options);
   const asked = new URLSearchParams(path.split("?")[1]);
   if (asked.has("index")) return new Promise(() => {});
-  const found = rows.filter((one) => !asked.has("service") || one.Service === asked.get("service"));
+  const found = rows.filter((one) => !asked.has("service") || one.Service === asked.get("service"))
+    .filter((one) => !asked.has("by") || one.By === asked.get("by"));
   if (!asked.has("after")) return Response.json({ Rows: [], Next: "0" }, { headers: { "X-Consul-Index": "7" } });
   const first = Number(asked.get("after"));
   const end = first + Number(asked.get("limit"));
@@ -69,3 +72,8 @@ def test_timeline_pages_and_filters_by_service(page: Page) -> None:
     page.wait_for_text("check-000", "passing")
     assert "check-001" not in page.text()
     wait_for(lambda: "service=db" in page.driver.current_url, "the service in the address")
+
+    page.go("services")
+    page.go("timeline?by=team-1")
+    page.wait_for_text("check-001", "check-004", "team-1")
+    assert "team-0" not in page.text()

@@ -32,6 +32,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.metrics_history import Sample
 from coordd.messages.query import ListLocks
+from coordd.messages.timeline import Timeline
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from coordd_agent.consul.endpoint import Endpoint
@@ -271,6 +272,7 @@ async def test_timeline_is_filtered_paged_and_blocking(consul: ConsulApi) -> Non
     critical = timeline["Rows"][1]
     assert critical.pop("Time").startswith("20")
     assert critical.pop("Index") > 0
+    assert (critical.pop("By"), critical.pop("Accessor")) == ("", "")
     assert critical == {
         **{"Kind": "check", "Name": "http", "What": "critical", "Node": "n1", "Service": "web", "Text": "refused"}
     }
@@ -290,7 +292,19 @@ async def test_timeline_is_filtered_paged_and_blocking(consul: ConsulApi) -> Non
     assert (await waiting).json["Rows"][0]["What"] == "warning"
 
 
-@for_each("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
+async def test_timeline_is_filtered_by_author(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    await _report(consul, "passing")
+    assert (await consul.put("/v1/catalog/register", {"Node": "n2", "Address": "10.0.0.2"})).status == 200
+    (row,) = (await consul.get("/v1/coordd/timeline?by=anonymous&node=n2")).json["Rows"]
+    assert (row["What"], row["By"], row["Accessor"]) == ("joined", "anonymous", "anonymous")
+    assert (await consul.get("/v1/coordd/timeline?by=anonymous&node=n1")).json["Rows"] == []
+    monkeypatch.setattr("coordd.state.events.timeline.Timeline", lambda *fields: Timeline(*fields[:3]))  # as 0.9
+    response = await consul.get("/v1/coordd/timeline?by=anonymous")
+    assert response.status >= 400
+    assert "needs feature level 18" in response.text
+
+
+@for_each("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "by=", "by=a&lock=", "key=app/"])
 async def test_invalid_timeline_parameters_are_refused(consul: ConsulApi, wrong: str) -> None:
     response = await consul.get(f"/v1/coordd/timeline?{wrong}")
     assert response.status == (500 if wrong.startswith("key") else 400)
