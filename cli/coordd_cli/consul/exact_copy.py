@@ -21,7 +21,7 @@ from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelet
 from coordd.messages.prepared_query import DeletePreparedQuery
 from coordd.messages.query import ListNodes, Nodes, PolicyInfo, TokenInfo
 from coordd.services.check_kinds import NODE_CHECK
-from coordd_cli.backups.policy import is_backup_token
+from coordd_cli.access.backup_policy import is_backup_token
 from coordd_cli.consul.nomad import with_nomad_policy
 from coordd_cli.consul.settings import node_name
 from coordd_cli.consul.source_state import ConsulApi, Document, OldState, read_node, read_state

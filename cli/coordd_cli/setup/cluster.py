@@ -30,7 +30,7 @@ from coordd.resolver.hosts import is_numeric
 from coordd.settings.formats import JOIN_PORT, split_host_port, split_seed
 from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
-from coordd_cli.backups.policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
+from coordd_cli.access.backup_policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
 from coordd_cli.core.connect import Link
 from coordd_cli.core.layout import ETC, SERVER, Facts
 from coordd_cli.core.settings import CliSettings, Resolved
