@@ -1,8 +1,8 @@
 """Explains authorization decisions, and the effect of a proposed policy change on each token."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, partial
-from typing import NamedTuple, get_args
+from typing import NamedTuple, TypeAlias, get_args
 
 from msgspec.structs import replace
 
@@ -14,9 +14,14 @@ from coordd.access.rules import RANGES, RESOURCES, WHOLES, parse_stored_rules
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
 from coordd.messages.key_bytes import bytes_of
+from coordd.messages.keyspace import prefix_end
 
 _BENEATH = "\N{HORIZONTAL ELLIPSIS}"
 """Added to a prefix to make a name that begins with it, and that no rule names exactly."""
+_ACCESSES: tuple[Access, ...] = get_args(Access)
+
+Name: TypeAlias = tuple[str, str]
+"""A resource and a name."""
 
 
 class Reason(NamedTuple):
@@ -126,24 +131,43 @@ def _changes(explained: ExplainedTokens, policy: str, rules: str, sources: tuple
     old = [source.rules for source in sources if source.policy == policy]
     changed = [replace(source, rules=rules) if source.policy == policy else source for source in sources]
     before, after = _authorizer(explained, sources), _authorizer(explained, changed)
+    return changed_permissions(before, after, mentioned_names([*old, rules]))
+
+
+def changed_permissions(before: Authorizer, after: Authorizer, names: Iterable[Name]) -> list[tuple[str, str]]:
+    """Return "loses" or "gains" with each permission on these names that only one of the authorizers has."""
     changes = []
-    for resource, name in _mentioned_names([*old, rules]):
-        for access in get_args(Access):
-            could, can = (version.allows(resource, name, access) for version in (before, after))
-            if could != can:
+    for resource, name in sorted(names, key=lambda pair: (pair[0], pair[1].removesuffix(_BENEATH), pair[1])):
+        for access in _ACCESSES:
+            could = before.allows(resource, name, access)
+            if could != after.allows(resource, name, access):
                 on = f" {name.replace(_BENEATH, '*')}" if resource in RESOURCES else ""
                 changes.append(("loses" if could else "gains", f"{resource}:{access}{on}"))
     return changes
 
 
-def _mentioned_names(strings: Iterable[str]) -> list[tuple[str, str]]:
-    """Return all resources and names that occur in these rules, each once."""
-    mentioned: dict[tuple[str, str], None] = {}
+def exceeds(authorizer: Authorizer, bounds: Sequence[Authorizer], names: Iterable[Name]) -> bool:
+    """Return whether the authorizer has a permission on these names that none of `bounds` has."""
+    return any(
+        authorizer.allows(resource, name, access) and not any(bound.allows(resource, name, access) for bound in bounds)
+        for resource, name in names
+        for access in _ACCESSES
+    )
+
+
+def neighbours(names: Iterable[Name]) -> Iterator[Name]:
+    """Yield the first key after each of these keys and prefixes, where a key range may apply again."""
+    for resource, name in names:
+        if resource == "key":
+            yield resource, prefix_end(name.removesuffix(_BENEATH)) if name.endswith(_BENEATH) else f"{name}\0"
+
+
+def mentioned_names(strings: Iterable[str]) -> set[Name]:
+    """Return the resources and names that occur in these rules. A prefix is represented by a name beneath it."""
+    mentioned: set[Name] = set()
     for rules in [parse_stored_rules(text) for text in dict.fromkeys(strings) if text]:
-        mentioned |= dict.fromkeys((resource, "") for resource in rules.whole)
-        mentioned |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
-        mentioned |= dict.fromkeys(("key", bound) for span in rules.ranges for bound in (span.first, span.end) if bound)
-        mentioned |= dict.fromkeys(
-            (resource, name + _BENEATH) for resource, names in rules.prefix.items() for name in names
-        )
-    return sorted(mentioned, key=lambda pair: (pair[0], pair[1].removesuffix(_BENEATH)))
+        mentioned.update((resource, "") for resource in rules.whole)
+        mentioned.update((resource, name) for resource, names in rules.exact.items() for name in names)
+        mentioned.update(("key", bound) for span in rules.ranges for bound in (span.first, span.end) if bound)
+        mentioned.update((resource, name + _BENEATH) for resource, names in rules.prefix.items() for name in names)
+    return mentioned
