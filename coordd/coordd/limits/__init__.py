@@ -259,6 +259,7 @@ SYNC_FILE = Limit("a JSON, TOML or YAML file for `kv sync`", MIB, depth=64, is_s
 SYNC_BYTES = Limit("the source of `kv sync`", 64 * MIB, note="All keys and values.")
 SYNC_ENTRIES = Limit("the source of `kv sync`", 100_000, "entries", depth=64, note="Keys, or files and directories.")
 SYNC_ALIASES = Limit("the expansion of YAML aliases", 16 * MIB)
+ACCESS_FILES = Limit("the source of `acl sync`", 32 * MIB, depth=16, note="All files together.")
 
 SQL_VALUE = Limit("a value in `coordctl sql`", 32 * MIB)
 SQL_MEMORY = Limit("the memory for a query or its result", 512 * MIB, note="In `coordctl sql`.")

@@ -128,6 +128,8 @@ CASES = (
     Case(limits.SYNC_FILE, DEEP, "kv sync DIR/in.yaml a/", DEEP_JSON),
     Case(limits.SYNC_ALIASES, LARGE, "kv sync DIR/in.yaml a/", ALIASES),
     Case(limits.SYNC_BYTES, LARGE, "kv sync DIR/in.yaml a/", b"a: " + b"x" * 1000),
+    Case(limits.ACCESS_FILES, LARGE, "acl sync DIR/. --secrets DIR/in.toml", limits.ACCESS_FILES.size + 1),
+    Case(limits.ACCESS_FILES, DEEP, "acl sync DIR/. --secrets DIR/in.toml", b"a." * 30_000 + b"a=1"),
     Case(limits.BACKUP, ENDLESS, "backup check DIR/in", b"\x1f\x8b", 1),
     Case(limits.CONSUL_SNAPSHOT, LARGE, CONSUL, packed(header("state.bin", 3 * GIB))),
     Case(limits.CONSUL_RECORD, LARGE, CONSUL, consul_snapshot(b"\x80\x02\xdb\x7f\0\0\0")),

@@ -88,6 +88,8 @@ CASES = {
     "acl token list": [Case("", "root")],
     "acl policy list": [Case("sample", "sample")],
     "acl policy read": [Case("sample", "sample")],
+    "acl export": [Case("", "sample")],
+    "acl sync": [Case("DIRECTORY", "sample", status=8)],
     "acl sso show": [Case("", "id.example.com")],
     "backup save": [Case("DIRECTORY/saved", "saved")],
     "snapshot save": [Case("DIRECTORY/saved", "saved")],
@@ -205,6 +207,7 @@ def test_restricted_token_gets_the_true_answer_or_a_denial(
     cluster: SmallCluster, environment: dict[str, str], tmp_path: Path, name: str, case: Case
 ) -> None:
     (tmp_path / "app.json").write_text('{"a": "red"}')
+    (tmp_path / "access.toml").write_text('[role.readers]\npolicies = ["sample"]\n[policy.sample]\nrules = ""')
     (tmp_path / "web.j2").write_text('{% for each in service("web", status="any") %}{{ each.node }}{% endfor %}')
     arguments = case.arguments.replace("DIRECTORY", str(tmp_path)).replace("SERVER", cluster.state.me.partition("#")[0])
 

@@ -50,6 +50,11 @@ def role_name(group: str) -> str:
     return f"sso-{group}" if stem == group else "-".join(filter(None, ("sso", stem.strip("-"), id_of(group)[:8])))
 
 
+def id_of_role(name: str, description: str) -> str:
+    """Return the id of the group whose role has this name and description, or "" for any other role."""
+    return id_of(description) if description and name == role_name(description) else ""
+
+
 def selector(group: str) -> str:
     # Without control characters, JSON escapes only quotes and backslashes, and does that as a selector does.
     return f"{json.dumps(group, ensure_ascii=False)} in list.{sso.GROUPS}"

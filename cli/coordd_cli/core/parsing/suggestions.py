@@ -12,11 +12,11 @@ from itertools import pairwise
 from coordd.processes.advice import command_line
 
 CONSUL: Mapping[str, str] = {
-    "acl auth-method": "acl; over HTTP: /v1/acl/auth-method",
-    "acl binding-rule": "acl; over HTTP: /v1/acl/binding-rule",
+    "acl auth-method": "acl sync DIR, which reads auth methods from files",
+    "acl binding-rule": "acl sync DIR, which reads binding rules from files",
     "acl policy create": "acl policy write NAME RULES",
     "acl policy update": "acl policy write NAME RULES",
-    "acl role": "acl; over HTTP: /v1/acl/role",
+    "acl role": "acl sync DIR, which reads roles from files",
     "acl set-agent-token": "info token; the agent reads its `token_file` again when it is reloaded",
     "acl templated-policy": "acl; over HTTP: /v1/acl/templated-policies",
     "acl token clone": "acl token create",

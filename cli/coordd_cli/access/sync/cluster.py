@@ -1,0 +1,79 @@
+"""Reads a cluster's access control, and applies a plan to it."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from coordd.access.policy_text import read_policies
+from coordd.errors import ConfigError, ConflictError, CoorddError, NotFoundError, reworded
+from coordd.messages import acl_query
+from coordd.messages.client import Servers, ServersRequest
+from coordd.messages.command import Done
+from coordd.messages.query import ListTokens, Tokens
+from coordd_cli.access.sync.declarations import TOKEN
+from coordd_cli.access.sync.files import Source
+from coordd_cli.access.sync.plan import Step
+from coordd_cli.access.sync.secret_files import SecretFiles
+from coordd_cli.access.sync.snapshot import Snapshot
+from coordd_cli.access.sync.target import Target, target_of
+from coordd_cli.access.sync.writes import Writes
+from coordd_cli.core.call import Call
+from coordd_cli.core.connect import Link
+
+_CONCURRENT = "somebody else has changed it meanwhile"
+
+
+def read_snapshot(call: Call) -> Snapshot:
+    """Read from the leader, because a stale answer would look like a missing object."""
+    read = partial(call.link.read, consistency="default")
+    default = read(acl_query.ExplainTokens("anonymous", compact=True), acl_query.ExplainedTokens).default
+    servers = call.link.request(ServersRequest(), Servers)
+    return Snapshot(
+        {policy.name: policy for policy in read_policies(read)},
+        {role.name: role for role in read(acl_query.ListRoles(), acl_query.Roles).roles},
+        read(ListTokens(), Tokens).tokens,
+        read(acl_query.ListAuthMethods(), acl_query.AuthMethods).methods,
+        read(acl_query.ListBindingRules(), acl_query.BindingRules).rules,
+        default,
+        call.settings.datacenter or servers.datacenter or servers.cluster_name,
+    )
+
+
+def new_tokens(steps: Sequence[Step]) -> list[str]:
+    return [step.key.name for step in steps if (step.action, step.key.kind) == ("create", TOKEN)]
+
+
+def apply(link: Link, snapshot: Snapshot, target: Target, steps: Sequence[Step], files: SecretFiles | None) -> None:
+    """Take the steps in order. Raises: ConfigError before the first write; otherwise an error that names the step."""
+    new = new_tokens(steps)
+    if new and files is None:
+        raise ConfigError(f"the new token {new[0]} needs --secrets DIR, where its secret is written")
+    secrets = files.prepare(new) if files and new else {}
+    if files:
+        files.recover(snapshot)
+    writes = Writes(snapshot, target.objects)
+    for number, step in enumerate(steps):
+        secret = secrets.get(step.key.name, "") if step.key.kind == TOKEN else ""
+        try:
+            for command in writes.commands(step.key, secret):
+                if not link.write(command, Done).ok:
+                    raise ConflictError(_CONCURRENT)
+        except CoorddError as error:
+            text = f"can't {step.action} {step.key}: {error}; {number} of {len(steps)} changes are applied"
+            text += ", and running the command again continues the sync"
+            # The exit codes 2 and 3 would say that nothing was changed.
+            raise (
+                CoorddError(text) if isinstance(error, ConfigError | NotFoundError) else reworded(error, text)
+            ) from error
+        if files and secret:
+            files.publish(step.key.name)
+
+
+def verify(call: Call, source: Source, *, prune: bool) -> None:
+    """Raise ConflictError unless the cluster now matches the files. Compare-and-swap protects neither auth
+    methods nor the names of tokens from a concurrent write."""
+    try:
+        changed = target_of(read_snapshot(call), source, prune=prune).changed
+    except ConfigError as error:
+        raise ConflictError(f"the changes are applied, but {error}") from error
+    if changed:
+        raise ConflictError(f"the changes are applied, but {changed[0]} differs: {_CONCURRENT}")

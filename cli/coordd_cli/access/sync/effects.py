@@ -1,0 +1,64 @@
+"""Describes what one step of a sync does to tokens and roles. No I/O."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from coordd_cli.access.sync.declarations import BindingRule, Key, Method, Policy, Token
+from coordd_cli.access.sync.simulation import Simulation, Subject
+
+_MAX_LABELS = 10
+
+
+def take_step(simulation: Simulation, key: Key) -> list[str]:
+    """Move an object to its final form, and return the effects, such as `token ci gains key:write app/*`."""
+    old, new = simulation.before.get(key), simulation.after.get(key)
+    subjects = simulation.affected[key] if old is not None else []
+    alone = Subject(token=Token((key.name,)), labels=["the policy"])
+    if isinstance(old, Policy) and new is not None:
+        subjects = [*subjects, alone]
+    before = [simulation.permissions(subject, simulation.current) for subject in subjects]
+    simulation.move(key, simulation.after)
+    if isinstance(old, Method):
+        return list(_method_effects(old, new) if isinstance(new, Method) else _revoked(subjects))
+    by_change: dict[tuple[str, str], list[Subject]] = defaultdict(list)
+    for subject, could in zip(subjects, before, strict=True):
+        if could and (can := simulation.permissions(subject, simulation.current)) and can != could:
+            for change in simulation.changes(could, can):
+                # The policy itself is named only for a change that reaches none of its tokens and roles.
+                if subject is not alone or change not in by_change:
+                    by_change[change].append(subject)
+    return [_sentence(affected, verb, permission) for (verb, permission), affected in by_change.items()]
+
+
+def _sentence(subjects: Sequence[Subject], verb: str, rest: str) -> str:
+    labels = [label for subject in subjects if not subject.method for label in subject.labels]
+    logins = sum(len(subject.labels) for subject in subjects if subject.method)
+    parts = labels[:_MAX_LABELS]
+    if len(labels) > _MAX_LABELS:
+        parts.append(f"{len(labels) - _MAX_LABELS:,} more")
+    if logins:
+        parts.append("1 login" if logins == 1 else f"{logins:,} logins")
+    who = " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))
+    return f"{who} {verb if len(labels) + logins == 1 else verb.removesuffix('s')} {rest}"
+
+
+def _revoked(logins: Sequence[Subject]) -> Iterator[str]:
+    if logins:
+        yield _sentence(logins, "loses", "all access")
+
+
+def _method_effects(old: Method, new: Method) -> Iterator[str]:
+    yield from (f"removes {_described(rule)}" for rule in old.binding_rules if rule not in new.binding_rules)
+    for field in old.__struct_fields__:
+        if field not in ("config", "binding_rules") and getattr(old, field) != getattr(new, field):
+            yield f"changes {field}"
+    for setting in sorted(old.config.keys() | new.config.keys()):
+        if old.config.get(setting) != new.config.get(setting):
+            yield f"changes config.{setting}"
+    yield from (f"adds {_described(rule)}" for rule in new.binding_rules if rule not in old.binding_rules)
+
+
+def _described(rule: BindingRule) -> str:
+    return f"the rule that binds {rule.bind_type} {rule.bind_name} " + (
+        f"if {rule.selector}" if rule.selector else "for every login"
+    )

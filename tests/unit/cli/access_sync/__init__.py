@@ -1,0 +1,1 @@
+"""`coordctl acl sync` and `acl export`."""

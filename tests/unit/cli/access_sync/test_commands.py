@@ -1,0 +1,298 @@
+"""The commands against a server's request handlers."""
+
+import json
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from coordd.access.builtin import AGENT, NAMED
+from coordd.access.consul_rules import rules_of
+from coordd.access.sealing import hash_of
+from coordd.errors import OutcomeUnknownError
+from coordd.messages import acl
+from coordd.messages.client import Write
+from coordd.messages.command import AclBootstrap, AclDeleteToken, command_decoder
+from coordd_cli.access.sso import groups
+from coordd_cli.core.connect import Link
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli
+
+pytestmark = pytest.mark.processes
+
+ROOT = "management-secret"
+KEY = Ed25519PrivateKey.generate().public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+POLICY = """[policy.report]\nrules = '''\nkey_prefix "report/" { policy = "write" }\n'''\n"""
+METHOD = f'[auth_method.ci]\nmax_token_ttl = "1h"\nconfig = {{ JWTValidationPubKeys = [{json.dumps(KEY)}] }}\n'
+SITE = f"""{POLICY}
+[role.analysts]
+policies = ["report"]
+[token.report-ci]
+roles = ["analysts"]
+{METHOD}binding_rules = [{{ bind_type = "role", bind_name = "analysts" }}]
+"""
+
+
+@dataclass
+class Site:
+    server: SmallCluster
+    admin: Cli
+    files: Path
+    secrets: Path
+
+    def sync(self, text: str, *options: str, status: int = 0) -> str:
+        (self.files / "site.toml").write_bytes(text.encode())
+        return self.admin("acl", "sync", str(self.files), *options, status=status)
+
+    def apply(self, text: str, *options: str, status: int = 0) -> str:
+        writes = self.writes
+        output = self.sync(text, "--apply", "--secrets", str(self.secrets), *options, status=status)
+        assert status != 2 or self.writes == writes
+        return output
+
+    def export(self) -> str:
+        return self.admin.stdout("acl", "export")
+
+    def as_token(self, name: str) -> Cli:
+        return Cli(self.admin.environment, [*self.server.option, "--token-file", str(self.secrets / f"{name}.token")])
+
+    def tokens(self) -> list[dict[str, Any]]:
+        tokens = json.loads(self.admin.stdout("acl", "token", "list", "-o", "json"))
+        return [token for token in tokens if token["details"]["method"] == NAMED]
+
+    @property
+    def writes(self) -> int:
+        commands = (command_decoder.decode(body.command) for body in self.server.seen if isinstance(body, Write))
+        return sum(type(command).__name__.startswith("Acl") for command in commands)
+
+
+@pytest.fixture
+def site(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> Site:
+    server.seed(AclBootstrap("root", hash_of(ROOT)))
+    (tmp_path / "access").mkdir()
+    (tmp_path / "root").write_text(ROOT)
+    admin = Cli(environment, [*server.option, "--token-file", str(tmp_path / "root")])
+    return Site(server, admin, tmp_path / "access", tmp_path / "tokens")
+
+
+def test_sync_shows_the_difference_applies_it_and_then_writes_nothing(site: Site) -> None:
+    assert site.sync(SITE, status=8).splitlines()[:2] == ["+ policy report", "+ role analysts"]
+    assert "needs --secrets" in site.sync(SITE, "--apply", status=2)
+    assert site.writes == 0
+    site.apply(SITE)
+    assert stat.S_IMODE((site.secrets / "report-ci.token").stat().st_mode) == 0o600
+    site.as_token("report-ci")("kv", "put", "report/a", "1")
+    writes = site.writes
+    for text in (SITE, site.export(), "\ufeff" + SITE.replace("\n", "\r\n")):
+        assert site.apply(text, "--prune") == "no changes\n"
+    assert site.writes == writes
+    assert json.loads(site.sync(SITE.replace('"write"', '"read"'), "-o", "json", status=8)) == {
+        "applied": False,
+        "changes": [
+            {
+                "action": "update",
+                "kind": "policy",
+                "name": "report",
+                "effects": ["role analysts and token report-ci lose key:write report/*"],
+            }
+        ],
+    }
+
+
+def test_apply_without_acl_write_is_denied_before_a_secret_is_written(site: Site) -> None:
+    site.apply("""[policy.audit]\nrules = 'acl = "read"'\n[token.audit]\npolicies = ["audit"]""")
+    site.admin = site.as_token("audit")
+    site.sync(SITE, "--prune", status=8)
+    site.apply(SITE, status=4)
+    assert [path.name for path in site.secrets.iterdir()] == ["audit.token"]
+
+
+@pytest.mark.parametrize("takes_effect", [False, True])
+@pytest.mark.parametrize("number", range(5))
+def test_repeat_after_a_failure_at_any_write_completes_the_sync(site: Site, number: int, takes_effect: bool) -> None:
+    write = Link.write
+
+    def failing(link: Link, command: Any, kind: type) -> object:
+        if site.writes < number:
+            return write(link, command, kind)
+        if takes_effect:
+            write(link, command, kind)
+        raise OutcomeUnknownError("no reply")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Link, "write", failing)
+        site.apply(SITE, status=7)
+    site.apply(SITE)
+    assert site.writes == 5
+    assert len(site.tokens()) == 1
+    assert [path.name for path in site.secrets.iterdir()] == ["report-ci.token"]
+    site.as_token("report-ci")("kv", "put", "report/a", "1")
+
+
+@pytest.mark.parametrize("kind", [acl.AclSetPolicy, acl.AclSetToken])
+def test_concurrent_write_exits_with_1(site: Site, monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+    other = {
+        acl.AclSetPolicy: acl.AclSetPolicy("other", "report", "{}"),
+        acl.AclSetToken: acl.AclSetToken("twin", hash_of("twin"), "report-ci", method=NAMED),
+    }[kind]
+    write = Link.write
+
+    def racing(link: Link, command: Any, result: type) -> object:
+        if isinstance(command, kind):
+            site.server.seed(other)
+        return write(link, command, result)
+
+    monkeypatch.setattr(Link, "write", racing)
+    site.apply(SITE, status=1)
+    if kind is acl.AclSetToken:
+        assert "twin (created " in site.apply(SITE, status=2)
+
+
+def test_revoked_secret_stays_dead(site: Site) -> None:
+    site.apply(SITE)
+    file = site.secrets / "report-ci.token"
+    secret = file.read_text()
+    site.server.seed(AclDeleteToken(site.tokens()[0]["accessor"]))
+    assert "was revoked" in site.apply(SITE, status=2)
+    site.as_token("report-ci")("kv", "put", "report/a", "1", status=4)
+    file.unlink()
+    site.apply(SITE)
+    assert file.read_text() != secret
+
+
+def test_changed_token_keeps_its_secret_and_expiry(site: Site) -> None:
+    site.server.seed(acl.AclSetToken("id", hash_of("kept"), "ci", expires=1 << 62, method=NAMED))
+    site.apply(f'{POLICY}[token.ci]\npolicies = ["report"]')
+    assert [(token["accessor"], token["details"]["expires"]) for token in site.tokens()] == [("id", 1 << 62)]
+    Cli({**site.admin.environment, "COORD_TOKEN": "kept"}, site.server.option)("kv", "put", "report/a", "1")
+
+
+def test_unedited_export_does_not_translate_a_policy_again(site: Site) -> None:
+    text, stored = 'lock "a" { policy = "write" }\r\nservise "b" { policy = "read" }', '{"lock": {"a": "read"}}'
+    site.server.seed(acl.AclSetPolicy("id", "old", stored, text))
+    assert site.apply(site.export(), "--prune") == "no changes\n"
+    edited = site.export().replace("[policy.old]", '[policy.old]\ndescription = "new"')
+    assert "~ policy old: the policy gains lock:write a\n" in site.sync(edited, status=8)
+
+
+def test_prune_leaves_what_other_features_own(site: Site) -> None:
+    for command in (
+        acl.AclSetPolicy("b", "backup", '{"acl": "write"}'),
+        acl.AclSetToken("b", hash_of("b"), "Backups", grants=acl.Grants(("backup",))),
+        acl.AclSetToken("a", hash_of("a"), "Agent", grants=acl.Grants((AGENT,)), method=AGENT),
+        acl.AclSetPolicy("e", "etcd-web", "{}"),
+        acl.AclSetRole("e", "etcd-root"),
+        acl.AclSetPolicy("12345678-9", "datacenter-12345678", "{}"),
+    ):
+        site.server.seed(command)
+    assert [line for line in site.export().splitlines() if "[" in line or "--name" in line] == [
+        "#   coordctl acl token update root --name NAME"
+    ]
+    assert site.apply(site.export(), "--prune") == "no changes\n"
+    assert "belongs to the backups" in site.apply('[policy.backup]\nrules = ""', status=2)
+
+
+def test_prune_refuses_what_an_unnamed_token_uses_and_counts_logins(site: Site) -> None:
+    site.apply(POLICY + METHOD)
+    for name, method in (("manual", ""), ("l1", "ci"), ("l2", "ci")):
+        site.server.seed(acl.AclSetToken(name, hash_of(name), grants=acl.Grants(("report",)), method=method))
+    assert "unnamed token manual" in site.apply(METHOD, "--prune", status=2)
+    site.server.seed(AclDeleteToken("manual"))
+    assert "declare nothing" in site.apply("# nothing", "--prune", status=2)
+    (site.files / "submodule").mkdir()
+    assert "empty directory" in site.apply(METHOD, "--prune", status=2)
+    (site.files / "submodule" / ".gitkeep").touch()
+    assert "- auth_method ci: 2 logins lose all access" in site.sync(POLICY, "--prune", status=8)
+    assert "- policy report: 2 logins lose key:write report/*" in site.apply(METHOD, "--prune")
+
+
+def test_last_management_token_is_not_deleted(site: Site) -> None:
+    admin = """[policy.admin]\nrules = 'acl = "write"'\n[token.ci]\npolicies = ["admin"]\n"""
+    site.apply(admin + '[token.boss]\npolicies = ["global-management"]')
+    site.server.seed(AclDeleteToken("root"))
+    site.admin = site.as_token("ci")
+    assert "last management token" in site.apply(admin, "--prune", status=2)
+
+
+def test_narrowed_binding_rule_replaces_the_wider_one_without_prune(site: Site) -> None:
+    site.apply(SITE)
+    output = site.apply(SITE.replace('bind_name = "analysts"', 'bind_name = "analysts", selector = "value.a == b"'))
+    assert "removes the rule that binds role analysts for every login" in output
+    assert site.export().count("bind_name") == 1
+
+
+def test_export_of_sso_and_nomad_has_no_difference_and_restores_the_groups(site: Site) -> None:
+    nomad = {"JWTValidationPubKeys": [KEY], "JWKSURL": None, "ClaimMappings": {"nomad_namespace": "ns"}}
+    sso = {"JWTValidationPubKeys": [KEY], "BoundIssuer": "https://id.example.com", "OIDCClientID": "a"}
+    rules = 'key_prefix "" {\n  policy = "read"\n}\n'
+    for command in (
+        acl.AclSetPolicy("p", "tasks", rules_of(rules), rules, datacenters=("dc9",)),
+        acl.AclSetRole("r", "nomad-default", grants=acl.Grants(("tasks",), nodes=(acl.NodeIdentity("n", "dc9"),))),
+        acl.AclSetMethod("nomad", "jwt", config=json.dumps(nomad)),
+        acl.AclSetBindingRule("b1", "nomad", "role", "nomad-${value.ns}", '"nomad_service" not in value'),
+        acl.AclSetBindingRule("b2", "nomad", "role", "missing"),
+        acl.AclSetMethod(
+            "sso", "jwt", max_ttl_ms=60_000, config=json.dumps(sso | {"ListClaimMappings": {"g": "groups"}})
+        ),
+    ):
+        site.server.seed(command)
+    site.admin("acl", "sso", "allow", "Site Admins", "--policy", "tasks")
+    export = site.export()
+    assert site.apply(export, "--prune") == "no changes\n"
+    site.admin("acl", "sso", "disallow", "Site Admins")
+    assert f"+ role {groups.role_name('Site Admins')}" in site.apply(export)
+    site.admin("acl", "sso", "disallow", "Site Admins")
+    assert "Site Admins" not in site.export()
+
+
+def test_team_expands_to_policies_that_equal_their_export(site: Site) -> None:
+    team = """[team.shop]\nrules = 'key "motd" { policy = "read" }'\n[token.shop]\npolicies = ["team-shop"]\n"""
+    site.apply(team)
+    for text in (team, site.export()):
+        assert site.apply(text, "--prune") == "no changes\n"
+    site.as_token("shop")("kv", "put", "shop/a", "1")
+    site.as_token("shop")("kv", "get", "motd", status=3)
+    site.as_token("shop")("kv", "put", "shopping/a", "1", status=4)
+    assert "overlap" in site.apply("[team.shop-eu]", status=2)
+
+
+def test_invalid_file_is_refused_with_its_name(site: Site) -> None:
+    for text, cause in (
+        (" ", "is empty"),
+        ("[policy.a", "line 1"),
+        ("[policies.a]", "unexpected 'policies'"),
+        ("[[policy]]", "unexpected 'policy'"),
+        ("[role.a]\npolicy = []", "known are policies"),
+        ("[role.a]\npolicies = ['b']", "needs policy b, which does not exist"),
+        ("[role.'a b']", "invalid name"),
+        ("[role.a]\n[role.A]", "another case"),
+        (f"[role.a]\ndescription = '{'x' * 1025}'", "exceeds 1024"),
+        ("[token.anonymous]", "invalid name"),
+        ("[token.a]\ntemplated_policies = [{ template_name = 'builtin/node' }]", "template_variables.name"),
+        ("""[policy.a]\nrules = 'kee "a" { policy = "deny" }'""", "kee"),
+        ("[policy.global-management]\nrules = ''", "belongs to coordd"),
+        ("[team.a]\n[policy.team-a]\nrules = ''", "already declared"),
+        ("[team.pay]\n[team.pay-eu]", "overlap"),
+        ("[team.'a\"']", "invalid name"),
+        ("[auth_method.a]\nconfig = { BoundIssuer = 2020-01-01 }", "invalid config"),
+        (METHOD.replace("1h", "1 hour"), "duration"),
+        (METHOD.replace("1h", "25h"), "MaxTokenTTL"),
+        (METHOD + "binding_rules = [{ bind_type = 'node', bind_name = 'a', selector = '==' }]", "Selector"),
+        (METHOD + "binding_rules = [{ bind_type = 'role', bind_name = 'a' }]", "needs role a"),
+    ):
+        output = site.apply(text, status=2)
+        assert cause in output, text
+        assert "site.toml" in output, text
+
+
+def test_hidden_names_are_skipped_and_subdirectories_are_read(site: Site) -> None:
+    assert "has no *.toml file" in site.admin("acl", "sync", str(site.files), "--prune", status=2)
+    for name in (".git/a.toml", ".a.toml", "a.toml.bak", "teams/a.toml"):
+        (site.files / name).parent.mkdir(exist_ok=True)
+        (site.files / name).write_text("[role.a]")
+    assert site.sync("[role.b]", status=8).splitlines()[:2] == ["+ role a", "+ role b"]
+    assert "already declared" in site.sync("[role.a]", status=2)
