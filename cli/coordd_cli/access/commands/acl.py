@@ -22,7 +22,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
 from coordd.processes.terminal import print_bytes
-from coordd_cli.access.commands import sso
+from coordd_cli.access.commands import sso, sync
 from coordd_cli.access.token_options import (
     AddedPolicies,
     ExpiresAfter,
@@ -52,6 +52,8 @@ policy = noun("List, read, write and delete policies, which define a token's per
 app.add_typer(token, name="token")
 app.add_typer(policy, name="policy")
 app.add_typer(sso.app, name="sso")
+app.command("sync")(sync.sync)
+app.command("export")(sync.export)
 
 
 Out = Annotated[
