@@ -155,11 +155,13 @@ def exceeds(authorizer: Authorizer, bounds: Sequence[Authorizer], names: Iterabl
     )
 
 
-def neighbours(names: Iterable[Name]) -> Iterator[Name]:
-    """Yield the first key after each of these keys and prefixes, where a key range may apply again."""
+def key_boundaries(names: Iterable[Name]) -> Iterator[Name]:
+    """Yield the keys at which the rules for these names begin and cease to apply. A key range may cover only
+    a part of a prefix, so one name beneath the prefix does not represent it."""
     for resource, name in names:
         if resource == "key":
-            yield resource, prefix_end(name.removesuffix(_BENEATH)) if name.endswith(_BENEATH) else f"{name}\0"
+            first = name.removesuffix(_BENEATH)
+            yield from ((resource, key) for key in (first, f"{first}\0", prefix_end(first)))
 
 
 def mentioned_names(strings: Iterable[str]) -> set[Name]:

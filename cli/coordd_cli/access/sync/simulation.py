@@ -160,7 +160,7 @@ class Simulation:
             return True
         names = self._deciding_names((now, *bounds))
         if _has_ranges((now, *bounds)):
-            names.update(list(explain.neighbours(names)))
+            names.update(list(explain.key_boundaries(names)))
         return explain.exceeds(self.authorizer(now), [self.authorizer(bound) for bound in bounds], names)
 
     def _changes(self, old: Permissions, new: Permissions) -> Sequence[tuple[str, str]]:

@@ -263,7 +263,7 @@ def test_team_expands_to_policies_that_equal_their_export(site: Site) -> None:
 def test_invalid_file_is_refused_with_its_name(site: Site) -> None:
     for text, cause in (
         (" ", "is empty"),
-        ("[policy.a", "line 1"),
+        ("[policy.a\n", "line 1"),
         ("[policies.a]", "unexpected 'policies'"),
         ("[[policy]]", "unexpected 'policy'"),
         ("[role.a]\npolicy = []", "known are policies"),
