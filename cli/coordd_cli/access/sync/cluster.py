@@ -1,9 +1,11 @@
 """Reads a cluster's access control, and applies a plan to it."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 
 from coordd.access.policy_text import read_policies
+from coordd.client.request_types import expect
 from coordd.errors import ConfigError, ConflictError, CoorddError, NotFoundError, reworded
 from coordd.messages import acl_query
 from coordd.messages.client import Servers, ServersRequest
@@ -39,7 +41,11 @@ def read_snapshot(call: Call) -> Snapshot:
 
 
 def new_tokens(steps: Sequence[Step]) -> list[str]:
-    return [step.key.name for step in steps if (step.action, step.key.kind) == ("create", TOKEN)]
+    return [step.key.name for step in steps if _creates_token(step)]
+
+
+def _creates_token(step: Step) -> bool:
+    return (step.action, step.key.kind) == ("create", TOKEN)
 
 
 def apply(link: Link, snapshot: Snapshot, target: Target, steps: Sequence[Step], files: SecretFiles | None) -> None:
@@ -50,22 +56,39 @@ def apply(link: Link, snapshot: Snapshot, target: Target, steps: Sequence[Step],
     secrets = files.prepare(new) if files and new else {}
     if files:
         files.recover(snapshot)
-    writes = Writes(snapshot, target.objects)
+    completions = _send(link, Writes(snapshot, target.objects), steps, secrets)
     for number, step in enumerate(steps):
-        secret = secrets.get(step.key.name, "") if step.key.kind == TOKEN else ""
         try:
-            for command in writes.commands(step.key, secret):
-                if not link.write(command, Done).ok:
-                    raise ConflictError(_CONCURRENT)
+            next(completions)
         except CoorddError as error:
-            text = f"can't {step.action} {step.key}: {error}; {number} of {len(steps)} changes are applied"
+            text = f"can't {step.action} {step.key}: {error}; the {number} changes before it are applied"
             text += ", and running the command again continues the sync"
             # The exit codes 2 and 3 would say that nothing was changed.
             raise (
                 CoorddError(text) if isinstance(error, ConfigError | NotFoundError) else reworded(error, text)
             ) from error
-        if files and secret:
+        if files and _creates_token(step):
             files.publish(step.key.name)
+
+
+def _send(link: Link, writes: Writes, steps: Sequence[Step], secrets: Mapping[str, str]) -> Iterator[None]:
+    """Yield after each step. Consecutive new tokens don't depend on each other, so only they are pipelined."""
+    for is_pipelined, run in groupby(steps, _creates_token):
+        if is_pipelined:
+            commands = (command for step in run for command in writes.commands(step.key, secrets[step.key.name]))
+            yield from map(_require_done, link.outcomes(commands))
+            continue
+        for step in run:
+            for command in writes.commands(step.key):
+                _require_done(link.write(command, Done))
+            yield
+
+
+def _require_done(outcome: object) -> None:
+    if isinstance(outcome, CoorddError):
+        raise outcome
+    if not expect(outcome, Done).ok:
+        raise ConflictError(_CONCURRENT)
 
 
 def verify(call: Call, source: Source, *, prune: bool) -> None:

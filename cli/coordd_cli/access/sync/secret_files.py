@@ -8,7 +8,8 @@ never reused or replaced, because a revoked secret must stay revoked.
 import os
 import re
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from coordd.errors import ConfigError
@@ -17,6 +18,7 @@ from coordd_cli.access.sync.snapshot import Snapshot
 from coordd_cli.access.sync.writes import accessor_of
 
 _PENDING = ".token.new"
+_THREADS = 32
 _SECRET = re.compile(rb"[\w-]{32}\n")
 
 
@@ -37,22 +39,24 @@ class SecretFiles:
             if os.path.lexists(self._pending(name)) and (not secret or accessor_of(secret) in accessors):
                 raise ConfigError(f"{self._pending(name)} has no unused secret of an interrupted sync; move it away")
 
-    def prepare(self, names: Iterable[str]) -> dict[str, str]:
+    def prepare(self, names: Sequence[str]) -> dict[str, str]:
         """Return a durable secret for each new token. Raises: ConfigError."""
-        prepared = {}
         try:
             self._directory.mkdir(0o700, parents=True, exist_ok=True)
-            for name in names:
-                if not (secret := self._pending_secret(name)):
-                    secret = secrets.token_urlsafe(24)
-                    temporary = self._directory / f".{name}.{secrets.token_hex(8)}"
-                    write_atomically(self._pending(name), f"{secret}\n".encode(), temporary=temporary, sync=os.fsync)
-                prepared[name] = secret
+            with ThreadPoolExecutor(_THREADS) as pool:  # a file system commits concurrent syncs together
+                prepared = dict(zip(names, pool.map(self._durable_secret, names, buffersize=_THREADS), strict=True))
             sync_directory(self._directory)
             sync_directory(self._directory.resolve().parent)
         except OSError as error:
             raise ConfigError(f"--secrets {self._directory} can't be written: {error.strerror}") from error
         return prepared
+
+    def _durable_secret(self, name: str) -> str:
+        if not (secret := self._pending_secret(name)):
+            secret = secrets.token_urlsafe(24)
+            temporary = self._directory / f".{name}.{secrets.token_hex(8)}"
+            write_atomically(self._pending(name), f"{secret}\n".encode(), temporary=temporary, sync=os.fsync)
+        return secret
 
     def publish(self, name: str) -> None:
         """Rename the file of a token that exists. The next sync repeats a rename that a crash has undone."""

@@ -2,6 +2,7 @@
 
 import json
 import stat
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from coordd.access.sealing import hash_of
 from coordd.errors import OutcomeUnknownError
 from coordd.messages import acl
 from coordd.messages.client import Write
-from coordd.messages.command import AclBootstrap, AclDeleteToken, command_decoder
+from coordd.messages.command import AclBootstrap, AclDeleteToken, Done, command_decoder
 from coordd_cli.access.sso import groups
 from coordd_cli.core.connect import Link
 from tests.unit.cli.small_cluster import SmallCluster
@@ -111,6 +112,11 @@ def test_apply_without_acl_write_is_denied_before_a_secret_is_written(site: Site
     assert [path.name for path in site.secrets.iterdir()] == ["audit.token"]
 
 
+def intercept_writes(patch: pytest.MonkeyPatch, write: Callable[[Link, Any, type], object]) -> None:
+    patch.setattr(Link, "write", write)
+    patch.setattr(Link, "outcomes", lambda link, commands: (write(link, command, Done) for command in commands))
+
+
 @pytest.mark.parametrize("takes_effect", [False, True])
 @pytest.mark.parametrize("number", range(5))
 def test_repeat_after_a_failure_at_any_write_completes_the_sync(site: Site, number: int, takes_effect: bool) -> None:
@@ -124,7 +130,7 @@ def test_repeat_after_a_failure_at_any_write_completes_the_sync(site: Site, numb
         raise OutcomeUnknownError("no reply")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Link, "write", failing)
+        intercept_writes(patch, failing)
         site.apply(SITE, status=7)
     site.apply(SITE)
     assert site.writes == 5
@@ -146,7 +152,7 @@ def test_concurrent_write_exits_with_1(site: Site, monkeypatch: pytest.MonkeyPat
             site.server.seed(other)
         return write(link, command, result)
 
-    monkeypatch.setattr(Link, "write", racing)
+    intercept_writes(monkeypatch, racing)
     site.apply(SITE, status=1)
     if kind is acl.AclSetToken:
         assert "twin (created " in site.apply(SITE, status=2)

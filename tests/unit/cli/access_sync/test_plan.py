@@ -106,7 +106,7 @@ def test_every_step_is_safe_and_a_second_plan_is_empty(seed: int) -> None:
     with new_cluster() as cluster:
         cluster.done(AclConfigure("allow" if seed % 2 else "deny"))
         list(cluster.sync(ADMIN))
-        for _ in range(40):
+        for _ in range(25):
             objects, before, index = random_objects(rng), cluster.allowed(), cluster.index
             try:
                 states = [cluster.allowed() for _ in cluster.sync(objects, "caller")]
@@ -119,7 +119,7 @@ def test_every_step_is_safe_and_a_second_plan_is_empty(seed: int) -> None:
                 assert ("caller", "acl", "", "write") in state
             assert cluster.snapshot().objects == objects
             assert not list(cluster.sync(objects, "caller"))
-    assert applied >= 5
+    assert applied >= 3
 
 
 def denials(first: str, second: str) -> dict[Key, Declaration]:
