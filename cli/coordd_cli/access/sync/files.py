@@ -1,6 +1,7 @@
 """Reads the declarations in a directory."""
 
 import os
+import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,9 +29,10 @@ def read_source(directory: Path) -> Source:
     source, size = Source(), 0
     try:
         for path in _toml_files(directory, source.empty_directories):
-            if (size := size + path.stat().st_size) > limits.ACCESS_FILES.size:
+            status = path.stat()
+            if (size := size + status.st_size) > limits.ACCESS_FILES.size:
                 raise ConfigError(f"{path}: {limits.ACCESS_FILES.too_large}")
-            if not path.is_file():
+            if not stat.S_ISREG(status.st_mode):
                 raise ConfigError(f"{path}: is not a regular file")
             _add_file(source, path)
     except OSError as error:
@@ -52,8 +54,7 @@ def _toml_files(root: Path, empty: list[Path]) -> Iterator[Path]:
         if all(path.name == ".git" for path in paths):
             empty.append(directory)
         for path in (path for path in paths if not path.name.startswith(".")):
-            path.stat()  # raises for a dangling link, which may stand for a directory of declarations
-            if path.is_dir():
+            if stat.S_ISDIR(path.stat().st_mode):  # a dangling link raises, because it may stand for declarations
                 pending.append(path)
             elif path.suffix.lower() == ".toml":
                 yield path

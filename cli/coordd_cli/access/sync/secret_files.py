@@ -71,10 +71,13 @@ class SecretFiles:
                 self.publish(name)
 
     def _pending_secret(self, name: str) -> str:
-        if not (path := self._pending(name)).is_file():
+        try:
+            with self._pending(name).open("rb") as file:
+                content = file.read(64)
+        except FileNotFoundError:
             return ""
-        with path.open("rb") as file:
-            content = file.read(64)
+        except OSError as error:
+            raise ConfigError(f"{self._pending(name)} can't be read: {error.strerror}") from error
         return content.decode().strip() if _SECRET.fullmatch(content) else ""
 
     def _pending(self, name: str) -> Path:

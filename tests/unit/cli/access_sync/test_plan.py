@@ -1,4 +1,4 @@
-"""Plans for random pairs of states, applied to the real state machine, whose authorizers judge each step."""
+"""Plans for random pairs of states, applied to the real state machine, whose authorizers check each step."""
 
 import json
 import random
