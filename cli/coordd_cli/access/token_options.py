@@ -111,7 +111,7 @@ def role_ids(call: Call, names: Sequence[str]) -> tuple[str, ...]:
     )
     for name in names:
         if name not in known:
-            raise NotFoundError(f"there is no role {name!r}; the HTTP API makes one: PUT /v1/acl/role")
+            raise NotFoundError(f"there is no role {name!r}; declare it in a file for `coordctl acl sync`")
     return tuple(known[name] for name in names)
 
 

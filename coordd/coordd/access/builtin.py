@@ -36,7 +36,10 @@ NAMED = "builtin/named"
 """The `method` of named tokens, whose description is their name."""
 
 _TOKEN_NAME = re.compile(r"(?![0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$)[a-z0-9][a-z0-9_-]{0,62}")
-TOKEN_NAME_RULE = "up to 63 lowercase letters, digits, '-' and '_', beginning with a letter or digit, and neither 'anonymous' nor a UUID"
+TOKEN_NAME_RULE = (
+    "up to 63 lowercase letters, digits, '-' and '_', beginning with a letter or digit,"  # noqa: S105
+    " and neither 'anonymous' nor a UUID"
+)
 
 
 def is_token_name(name: str) -> bool:

@@ -207,7 +207,7 @@ def test_team_reads_changes_announces_and_ends_nothing_of_the_other(site: Site, 
 def test_root_without_a_token_announces_only_its_own_teams_services(site: Site) -> None:
     for team, other in ((site.shop, site.pay), (site.pay, site.shop)):
         register = "env -u COORD_TOKEN_FILE -u CONSUL_HTTP_TOKEN coordctl services register --port 1"
-        assert "denied" in team.host.shell(f"{register} {other.name}-false || true")
+        assert "denied" in team.host.shell(f"{register} {other.name}-false", 4)
         team.host.shell(f"{register} {team.name}-db")
         lookup = f"coordctl resolve {team.name}-db.service.coord || true"
         wait_for(lambda team=team, other=other, lookup=lookup: team.host.address in other.host.shell(lookup), "DNS")

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, cast, get_args
 
 import typer
+from msgspec.structs import replace
 
+from coordd.errors import RequestError
 from coordd.messages.check import CheckSpec
-from coordd.messages.client import Consistency, Ok
+from coordd.messages.client import Consistency, Error, Ok
 from coordd.messages.command import CheckStatus
 from coordd.messages.drain import is_record
 from coordd.messages.local import (
@@ -33,7 +35,9 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
+from coordd.messages.reasons import error_of
 from coordd.messages.validation import dns_fault
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import is_file
 from coordd.services.check_kinds import REFUSED_CHECK, SETTINGS, kinds_of
 from coordd.services.service import with_defaults
@@ -94,6 +98,8 @@ def register(call: Call, name: Annotated[str, typer.Argument(help="The service's
         call.render.note("warning: --timeout limits this command's request; to limit the check, use --check-timeout")
     with registrations.of_service(call, service.id, given):
         reply = call.link.local(RegisterService(service, checks, later), Ok)
+    if reply.refusal:
+        raise _refused(service.id, reply.refusal)
     _print_result(call, f"service {service.id} is registered", service.id, reply)
     if fault := dns_fault(name):
         call.render.note(fault)
@@ -320,5 +326,19 @@ def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
     for warning in reply.warnings:
         call.render.note(f"warning: {warning}")
     if reply.text:
-        advice = _ENROLL_ADVICE if "anonymous token lacks" in reply.text else ""
-        call.render.note(f"the catalog does not know yet: {reply.text}", advice)
+        call.render.note(f"the catalog does not know yet: {reply.text}", _enroll_advice(reply.text))
+
+
+def _refused(service_id: str, refusal: Error) -> RequestError:
+    """Return the error for a registration that the agent has saved, but that other hosts will not see."""
+    remedy = shell_command("coordctl services deregister {}", service_id)
+    lines = (
+        f"the catalog refuses service {service_id}: {refusal.text}",
+        f"The agent keeps trying until you run `{remedy}`.",
+        _enroll_advice(refusal.text),
+    )
+    return error_of(replace(refusal, text="\n".join(filter(None, lines))))
+
+
+def _enroll_advice(problem: str) -> str:
+    return _ENROLL_ADVICE if "anonymous token lacks" in problem else ""
