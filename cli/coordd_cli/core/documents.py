@@ -75,8 +75,7 @@ def node_document(node: NodeInfo) -> Document:
     }
 
 
-def lock_document(lock: LockInfo, session: SessionInfo | None = None) -> Document:
-    """Describe a lock. `session` is the holder's."""
+def lock_document(lock: LockInfo) -> Document:
     holders = [{"token": holder.token, **_user_document(holder)} for holder in lock.holders]
     return {
         "name": lock.name,
@@ -86,7 +85,7 @@ def lock_document(lock: LockInfo, session: SessionInfo | None = None) -> Documen
         "waiters": [waiter.session for waiter in lock.waiters],
         "waiting": len(lock.waiters),
         "delayed_until": lock.delayed_until,
-        "held_by": described_session(session),
+        "held_by": _name_and_node(lock.session_name, lock.session_node),
         "purpose": holders[0]["purpose"] if holders else "",
         "places": lock.places,
         "holders": holders,
@@ -131,6 +130,8 @@ def semaphore_holders_hint(semaphore: str) -> str:
 def described_session(session: SessionInfo | None) -> str:
     """Describe a holder that has no user details, because it is a Consul client or an earlier
     version."""
-    if session is None:
-        return ""
-    return f"{session.name} on {session.node}".strip() if session.node else session.name
+    return "" if session is None else _name_and_node(session.name, session.node)
+
+
+def _name_and_node(name: str, node: str) -> str:
+    return f"{name} on {node}".strip() if node else name

@@ -177,8 +177,7 @@ def _holder(call: Call, lock: LockInfo) -> str:
     first = next((holder for holder in lock.holders if holder.user.host), None)
     others = f" and {len(lock.holders) - 1} more" if len(lock.holders) > 1 else ""
     if first is None:
-        sessions = call.link.read(ListSessions(), Sessions).sessions
-        session = next((session for session in sessions if session.id == lock.holder), None)
+        session = next(iter(call.link.read(ListSessions(id=lock.holder), Sessions).sessions), None)
         return f"held by {described_session(session) or lock.holder}{others}"
     since = time.strftime("%H:%M:%S", time.localtime(first.since / 1e9))
     return f"held by {described_user(first.user)}{others} since {since}"

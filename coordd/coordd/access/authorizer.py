@@ -29,7 +29,7 @@ from coordd.access import name_table
 from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING
 from coordd.access.name_table import Access, NameTable, Span, Spend, level_of, longest_prefix
 from coordd.access.policy import FOLDED, TO_LOWER, Policy, load_policy
-from coordd.access.rules import RESOURCES, WHOLES, Level, Rules
+from coordd.access.rules import OWN_SESSIONS, RESOURCES, WHOLES, Level, Rules
 from coordd.errors import DeniedError
 from coordd.messages.key_bytes import byte_range, bytes_of
 from coordd.messages.keyspace import prefix_end
@@ -112,6 +112,8 @@ class Authorizer:
         name_table.merge_levels(self._whole, (rule for policy in distinct for rule in policy.whole.items()))
         self._tables = {resource: self._tables_of(distinct, resource) for resource in RESOURCES}
         self._ranged = tuple(table for table in self._tables["key"] if table.ranges)
+        self.own_sessions = level_of(self._tables["session"], "exact", OWN_SESSIONS)
+        """The level of the rule `session "@own"`, or None."""
 
     def _tables_of(self, policies: Iterable[Policy], resource: str) -> tuple[NameTable, ...]:
         tables = [policy.tables[resource] for policy in policies if resource in policy.tables]
@@ -157,6 +159,10 @@ class Authorizer:
             return False
         level = self._level(resource, name)
         return level in _GRANTING[access] or self._range_allows(resource, name, level, access)
+
+    def allows_own_sessions(self, node: str, access: Access) -> bool:
+        """Return whether `session "@own"` grants this access, and no rule denies the sessions of this node."""
+        return _grants(self.own_sessions, access) and self._level("session", node) != "deny"
 
     def sees(self, node: str, service: str = "") -> bool:
         """Return whether the token may read this node and this service. "" stands for neither."""
@@ -221,10 +227,17 @@ class Authorizer:
             yield start, high
 
     def require(
-        self, resource: str, name: str, access: Access, *, prefix: bool = False, reported_as: tuple[str, ...] = ()
+        self,
+        resource: str,
+        name: str,
+        access: Access,
+        *,
+        prefix: bool = False,
+        reported_as: tuple[str, ...] = (),
+        hint: str = "",
     ) -> None:
         """Check a permission. If the token may not even know that the object exists, the error
-        names the resource and name in `reported_as` instead.
+        names the resource and name in `reported_as` instead. `hint` is appended to the error.
 
         Raises: DeniedError, which names the token and the missing permission in Consul's wording.
         """
@@ -232,19 +245,22 @@ class Authorizer:
             return
         if reported_as and not self.allows(resource, name, "read"):
             resource, name = reported_as
-        anonymous = self.accessor == ANONYMOUS
-        token = "permission denied: " + ("anonymous token" if anonymous else f"token with AccessorID '{self.accessor}'")
-        hint = _LIMIT_HINT if self.texts == (DENY_EVERYTHING,) else ""
+        hint += _LIMIT_HINT if self.texts == (DENY_EVERYTHING,) else ""
         if resource == _ANYTHING:
-            raise DeniedError(f"{token} may {access} nothing{hint}")
+            raise self.denial(f"may {access} nothing{hint}")
         if resource == _TOKEN:
-            raise DeniedError(f"{token} did not make this session: it belongs to another token")
+            raise self.denial("did not make this session: it belongs to another token")
         if resource not in _MANAGED:
             raise DeniedError("permission denied: only a leader may propose this command")
         beneath = " and all beneath" if prefix else ""
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
-        hint += ANONYMOUS_HINT if anonymous else ""
-        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{hint}")
+        hint += ANONYMOUS_HINT if self.accessor == ANONYMOUS else ""
+        raise self.denial(f"lacks permission '{resource}:{access}'{on}{hint}")
+
+    def denial(self, predicate: str) -> DeniedError:
+        """Return an error that names the token, followed by `predicate`."""
+        token = "anonymous token" if self.accessor == ANONYMOUS else f"token with AccessorID '{self.accessor}'"
+        return DeniedError(f"permission denied: {token} {predicate}")
 
     def deciding(self, resource: str, name: str) -> Deciding:
         """Return the rule that applies to a name, for explaining a decision."""
@@ -268,6 +284,8 @@ class Authorizer:
             grants |= change > 0 and same != "deny"
             restricts |= change < 0 and (same is None or level == "deny")
             denies |= level == "deny"
+        if _grants(self.own_sessions, "read"):  # a denial on any node overrides it
+            restricts |= any("deny" in table.levels for table in other._tables["session"])
         return Effect(grants, restricts or (denies and bool(self._ranged)), denies)
 
     def _overridden_by(self, other: Authorizer) -> Iterator[tuple[Level, Level | None, Level | None]]:

@@ -12,6 +12,9 @@ Words and levels may be in upper or lower case. A block may be an object or a li
 name has several rules, the strongest counts. If one rule has `policy` twice, the last counts; of
 `policy` and `Policy`, the first spelling counts. If a rule without a name, such as `operator`, is
 repeated, the last counts.
+
+A lock is held by a session. So a policy that may write a lock and has no rule for sessions gets
+`session "@own"`. Stored policies are never translated again, so they gain nothing by an upgrade.
 """
 
 import json
@@ -21,6 +24,7 @@ from typing import Any, NamedTuple
 from coordd import limits
 from coordd.access.rules import (
     LEVELS,
+    OWN_SESSIONS,
     PLAIN_LEVELS,
     PRESENT_FORM,
     RESOURCES,
@@ -92,31 +96,40 @@ def translate_rules(text: str) -> Translated:
             ignored.append(_Ignored(written))
         else:
             ignored.append(_unknown(written, value))
-    rules = json.dumps(merged, ensure_ascii=False, sort_keys=True)
-    parse_rules(rules, PRESENT_FORM)  # checks the length of names
     return Translated(
-        rules,
+        with_own_sessions(json.dumps(merged, ensure_ascii=False, sort_keys=True)),
         tuple(dict.fromkeys(item.name for item in ignored)),
         tuple(dict.fromkeys(item.name for item in ignored if item.is_mistake)),
         tuple(dict.fromkeys(item.name for item in ignored if item.is_unknown_denial)),
     )
 
 
+def with_own_sessions(text: str) -> str:
+    """Validate rules in the form of `rules.py`, and add `session "@own"` if their locks need it.
+    Raises: InvalidError."""
+    rules = parse_rules(text, PRESENT_FORM)
+    parts = rules.exact, rules.prefix
+    writes_lock = any("write" in part.get("lock", {}).values() for part in parts)
+    if not writes_lock or any(part.get("session") for part in parts):
+        return text
+    text = json.dumps(json.loads(text) | {"session": {OWN_SESSIONS: "write"}}, ensure_ascii=False, sort_keys=True)
+    parse_rules(text, PRESENT_FORM)  # the added rule counts against the limits
+    return text
+
+
 def rules_of(text: str) -> str:
-    """Return rules in the form of `rules.py`, whichever of the two forms they have. Only rules that
-    are already in that form can have permissions for locks. Raises: InvalidError."""
+    """Return rules in the form of `rules.py`, whichever of the two forms they have. Raises: InvalidError."""
     return read_rules(text).rules
 
 
 def read_rules(text: str) -> Translated:
     """Return the result of `rules_of`, with the parts of the text that have no effect."""
     try:
-        parse_rules(text, PRESENT_FORM)
+        return Translated(with_own_sessions(text))
     except InvalidError as error:
         if isinstance(error, TooManyRulesError) and _is_native(text):
             raise
         return translate_rules(text)
-    return Translated(text)
 
 
 def _is_native(text: str) -> bool:

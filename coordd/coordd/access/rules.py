@@ -6,7 +6,8 @@
      "operator": "read", "acl": "read", "keyring": "read", "mesh": "read", "peering": "read"}
 
 Every part is optional. `<resource>` is for a single name, `<resource>_prefix` for all names that
-begin like this. Sessions and agents have the names of their nodes.
+begin like this. Sessions and agents have the names of their nodes. `{"session": {"@own": "write"}}`
+is for the sessions that the token itself creates, on any node.
 
 **Levels** are read, list (only for keys, where it has the effect of read), write (which includes
 both) and deny.
@@ -42,6 +43,9 @@ RESOURCES = ("service", "node", "key", "session", "lock", "agent", "event", "que
 """Resources whose rules are for names."""
 WHOLES = ("operator", "acl", "keyring", "mesh", "peering")
 """Resources without names. A token with acl:write can grant itself every other permission."""
+
+OWN_SESSIONS = "@own"
+"""The name in a `session` rule that stands for the token's own sessions. No prefix rule matches them."""
 
 RANGES = "key_range"
 RANGE_LEVELS: tuple[RangeLevel, ...] = ("read", "write-only", "write")

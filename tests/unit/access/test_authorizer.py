@@ -254,3 +254,9 @@ def test_effect_of_management_and_of_key_ranges() -> None:
     assert ranged.effect_of(Authorizer([parse_rules('{"key": {"a": "deny"}}')])) == (False, True, True)
     assert ranged.effect_of(Authorizer(management=True)) == (True, False, False)
     assert Authorizer(management=True).effect_of(ranged) == (False, False, False)
+
+
+def test_effect_of_a_denial_on_a_node_restricts_own_sessions() -> None:
+    own = Authorizer([parse_rules('{"session": {"@own": "write"}}')])
+    assert own.effect_of(Authorizer([parse_rules('{"session_prefix": {"db": "deny"}}')])).restricts
+    assert not own.effect_of(Authorizer([parse_rules('{"session_prefix": {"db": "read"}}')])).restricts

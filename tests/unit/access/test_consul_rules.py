@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from coordd.access.consul_rules import translate_rules
+from coordd.access.consul_rules import rules_of, translate_rules
 from coordd.errors import InvalidError
 
 
@@ -69,3 +69,23 @@ def test_invalid_rules_fail_with_consuls_message(text: str, start: str) -> None:
     with pytest.raises(InvalidError) as raised:
         translate_rules(text)
     assert raised.value.text.startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("text", "sessions"),
+    [
+        ('lock "a" { policy = "write" }', {"@own": "write"}),
+        ('lock_prefix "a" { policy = "write" } session {}', {"@own": "write"}),
+        ('{"lock": {"a": "write"}}', {"@own": "write"}),
+        ('lock "a" { policy = "read" } key "a" { policy = "write" }', None),
+        ('lock "a" { policy = "write" } lock "a" { policy = "deny" }', None),
+        ('lock "a" { policy = "write" } session_prefix "" { policy = "read" }', None),
+        ('lock "a" { policy = "write" } session "@own" { policy = "deny" }', {"@own": "deny"}),
+    ],
+)
+def test_policy_that_writes_a_lock_gets_its_own_sessions_unless_it_has_a_session_rule(
+    text: str, sessions: dict[str, str] | None
+) -> None:
+    rules = rules_of(text)
+    assert json.loads(rules).get("session") == sessions
+    assert rules_of(rules) == rules

@@ -70,7 +70,7 @@ _DISCOVERY = {'node_prefix ""': "read", 'service_prefix ""': "read"}
 POLICIES = {
     "h1": {'node "h1"': "write", 'service "web"': "write", 'service "api"': "write", **_DISCOVERY},
     "h2": {'node "h2"': "write", **_DISCOVERY},
-    "backup": {'lock_prefix "backup"': "write", 'session_prefix ""': "write", 'key_prefix "backup/"': "write"},
+    "backup": {'lock_prefix "backup"': "write", 'key_prefix "backup/"': "write"},
 }
 
 

@@ -237,8 +237,7 @@ def list_(call: Call, prefix: Prefix = "") -> None:
     locks = [entry for entry in result.locks if entry.name.startswith(prefix)]
     if not locks and prefix.endswith("*"):
         raise UsageError(f"no lock begins with {prefix!r}, because the * is not a wildcard; write {prefix[:-1]!r}")
-    sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions} if locks else {}
-    rows = [lock_document(entry, sessions.get(entry.holder)) for entry in locks]
+    rows = [lock_document(entry) for entry in locks]
     kind = ["kind"] if any(entry.key for entry in locks) else []
     call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind])
 
@@ -254,13 +253,16 @@ def info(call: Call, name: LockName) -> None:
     if lock is None:
         call.link.require_readable(name, "lock", "key")
         raise NotFoundError(f"lock {name!r} has no holder, waiter or recent holder")
-    sessions = {session.id: session for session in call.link.read(ListSessions(), Sessions).sessions}
-    document = lock_document(lock, sessions.get(lock.holder)) | {"past": [past_document(entry) for entry in lock.past]}
+    document = lock_document(lock) | {"past": [past_document(entry) for entry in lock.past]}
     if call.render.json:
         call.render.record(document)
         return
+    described = {
+        session.id: described_session(session) for session in call.link.read(ListSessions(), Sessions).sessions
+    }
+    described[lock.holder] = document["held_by"]  # with `@own`, the list lacks the sessions of colleagues
     for entry in (*document["holders"], *document["queue"]):
-        entry["by"] = entry["by"] or described_session(sessions.get(entry["session"]))
+        entry["by"] = entry["by"] or described.get(entry["session"], "")
     rows = [{"state": "shares it" if entry["shared"] else "holds it", **entry} for entry in document["holders"]]
     rows += [
         {"state": f"waits, place {place}", "token": "", **entry} for place, entry in enumerate(document["queue"], 1)

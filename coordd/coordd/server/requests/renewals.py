@@ -20,7 +20,6 @@ from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
 from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession
-from coordd.messages.command import DestroySession
 from coordd.messages.keyspace import is_lease
 from coordd.messages.query import ListSessions, SessionInfo, Sessions
 from coordd.messages.renewal_replies import not_renewable, reply_of
@@ -34,6 +33,7 @@ from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.time_slices import begin_slice, until
+from coordd.state.locks.owners import level_hint
 
 _MAX_WAITING = 16_384
 
@@ -81,7 +81,9 @@ class Renewals:
             authorizer = self._authority.of(token)[1]
             if not self._describe(body.session, authorizer):
                 if is_lease(body.session) and self._describe(body.session, ALLOW_ALL):
-                    authorizer.require("session", "", "read")  # etcd's clients take "not found" for an expiry
+                    # etcd's clients take "not found" for an expiry.
+                    hint = level_hint(self._node.machine.feature_level, authorizer, "", "read")
+                    authorizer.require("session", "", "read", hint=hint)
                 raise NotFoundError(f"session {body.session} does not exist")
             return self._confirm(waiter, partial(self._time_left, body.session), now)
         sessions = body.session, *body.others
@@ -118,14 +120,17 @@ class Renewals:
 
     def _denials(self, token: str, sessions: tuple[str, ...]) -> Denials:
         try:
-            if self._authority.of(token)[1].unrestricted:
-                return {}
+            authorizer = self._authority.of(token)[1]
         except DeniedError as error:
             return dict.fromkeys(sessions, error.with_traceback(None))
+        if authorizer.unrestricted:
+            return {}
         denials: Denials = {}
+        machine, date = self._node.machine, self._authority.date()
         for session in dict.fromkeys(sessions):
             try:
-                self._authority.require(token, DestroySession(session))
+                for permission in machine.required_to_renew(session, date):
+                    permission.require(authorizer)
             except DeniedError as error:
                 denials[session] = error.with_traceback(None)
         return denials

@@ -35,13 +35,15 @@ from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.timeline import ListTimeline
 from coordd.state.keys import etcd_operations
 from coordd.state.locks import holders as lock_holders
+from coordd.state.locks import owners as session_owners
 from coordd.state.locks.claims import BY_KEY, LOCK_KEY
 from coordd.state.rows import Rows
-from coordd.state.services import prepared_queries
+from coordd.state.services import prepared_queries, session_checks
 from coordd.state.services.catalog import as_registered, changes_node, renamed_by, spelled
 from coordd.state.topics import KV_PREFIX, topic_of_range
 
 _KEYS_PER_PAGE = 32
+_RENEWAL, _DESTRUCTION = "session renewal", "session destruction"
 
 
 class Permission(NamedTuple):
@@ -135,6 +137,101 @@ class _Ownership(Permission):
     """Stands for the permissions to use the session `name`, which `at_date` puts in its place."""
 
 
+class _SessionRule(Permission):
+    """A rule for the sessions of the node `name`, or `@own`. `told` is as in `_Indirect`."""
+
+    rows: Rows
+    told: tuple[str, ...]
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        return super().granted(authorizer) or session_owners.allows_own(self.rows, authorizer, self.name, "write")
+
+    def require(self, authorizer: Authorizer) -> None:
+        if not self.granted(authorizer):
+            hint = session_owners.level_hint(self.rows.feature_level, authorizer, self.name, "write")
+            authorizer.require("session", self.name, "write", reported_as=self.told, hint=hint)
+
+
+class _SessionCheck(Permission):
+    """The rule for the sessions of `node`, if a session called `name` would turn a check there passing."""
+
+    rows: Rows
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        has_node_rule = authorizer.allows("session", self.node, "write")
+        return has_node_rule or not session_checks.is_followed(self.rows, self.node, self.name)
+
+    def require(self, authorizer: Authorizer) -> None:
+        if not self.granted(authorizer):
+            hint = '. A check on this node follows sessions with this name, so session "@own" is not sufficient'
+            authorizer.require("session", self.node, "write", hint=hint)
+
+
+class _OfSession(Permission):
+    """A permission on the session `name`. `at_date` sets `date`."""
+
+    rows: Rows
+    session_node: str
+    date = 0
+
+
+class _NodeSession(_OfSession):
+    """The permission to renew or to destroy a session on a node, as `resource` says."""
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        rows, has_node_rule = self.rows, authorizer.allows("session", self.session_node, "write")
+        if has_node_rule and self.resource == _RENEWAL:
+            return True
+        if not (has_node_rule or session_owners.allows_own(rows, authorizer, self.session_node, "write")):
+            return False
+        owner = rows.session_owners.get(self.name)
+        if owner is not None and owner.accessor == authorizer.accessor:
+            return True
+        if has_node_rule and (owner is None or OPERATOR_WRITE.permission.granted(authorizer)):
+            return True
+        if _is_empty(rows, self.name):
+            return has_node_rule and owner is not None and not _is_valid(rows, owner.accessor, self.date)
+        return all(held.granted(authorizer) for held in _holdings(rows, self.name))
+
+    def require(self, authorizer: Authorizer) -> None:
+        if not self.granted(authorizer):
+            _session_rule(self.rows, self.session_node, told=("session", self.name)).require(authorizer)
+            raise authorizer.denial(
+                "did not make this session: another token needs write access to all keys and locks that the session "
+                "holds, and an empty session is only its creator's"
+            )
+
+
+def _is_empty(rows: Rows, session: str) -> bool:
+    return not (
+        rows.kv.column("key", "WHERE session <> '' AND session = ? LIMIT 1", (session,))
+        or rows.lock_waiters.column("name", "WHERE session = ? LIMIT 1", (session,))
+        or lock_holders.count_of_session(rows, session)
+    )
+
+
+class _Confinement(_OfSession):
+    """Confines a token with `@own` and no rule for the session's node to the sessions that it may renew.
+
+    Otherwise it could acquire a key of its own with another team's session. It could then destroy a
+    session that was empty, and keep that team from renewing any other after a rotation."""
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        return all(needed.granted(authorizer) for needed in self._needed(authorizer))
+
+    def require(self, authorizer: Authorizer) -> None:
+        for needed in self._needed(authorizer):
+            needed.require(authorizer)
+
+    def _needed(self, authorizer: Authorizer) -> Permissions:
+        if authorizer.own_sessions != "write" or authorizer.allows("session", self.session_node, "write"):
+            return ()
+        return at_date(self.rows, session_renew(self.rows, self.name), self.date)
+
+
+_DATED = frozenset((_Ownership, _NodeSession, _Confinement))
+
+
 class Moving(Permission):
     """A permission required to move keys, which Raft groups on the same servers also have."""
 
@@ -194,7 +291,6 @@ tree_read = _to("read", "key", "prefix", prefix=True)
 tree_write = _to("write", "key", "prefix", prefix=True)
 event_write = _to("write", "event", "name")
 lock_write = _to("write", "lock", "name")
-session_create = _to("write", "session", "node")
 own_node_write = _to("write", "node", "node")
 
 
@@ -339,20 +435,63 @@ def _check(rows: Rows, node: str, check_id: str) -> Permissions:
     )
 
 
+def session_create(rows: Rows, item: command.CreateSession) -> Permissions:
+    rule = _session_rule(rows, item.node)
+    if not (item.node and item.name):
+        return (rule,)
+    check = _SessionCheck("session check", item.name, "write", node=item.node)
+    check.rows = rows
+    return rule, check
+
+
 def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
-    """Return the permissions to destroy a session. A session on a node follows Consul's rule. Other
-    sessions, such as a lock's, belong to the token that created them."""
-    session = rows.sessions.get(item.id)
-    if session is None:
+    return _on_session(rows, item.id, _DESTRUCTION)
+
+
+def session_renew(rows: Rows, session: str) -> Permissions:
+    return _on_session(rows, session, _RENEWAL)
+
+
+def _on_session(rows: Rows, session: str, action: str) -> Permissions:
+    """Return the permissions to renew or destroy a session. `docs/reference/access.md` has the table."""
+    row = rows.sessions.get(session)
+    if row is None:
         return ()
-    if rows.session_owners.get(item.id) is not None:
-        return _owned(rows, item.id)
-    return (*_owned(rows, item.id), _indirect(Permission("session", session.node, "write"), "session", item.id))
+    if not row.node:
+        if rows.session_owners.get(session) is not None:
+            return (_Ownership("session ownership", session, "write"),)
+        return *_holdings(rows, session), _session_rule(rows, "", told=("session", session))
+    permission = _NodeSession(action, session, "write")
+    permission.rows, permission.session_node = rows, row.node
+    return (permission,)
+
+
+def _session_rule(rows: Rows, node: str, told: tuple[str, ...] = ()) -> Permission:
+    rule = _SessionRule("session", node, "write")
+    rule.rows, rule.told = rows, told
+    return rule
+
+
+def key_put(rows: Rows, item: command.KvPut) -> Permissions:
+    needed = Permission("key", item.key, "write")
+    return (needed, *_confined(rows, item.acquire)) if item.acquire else (needed,)
+
+
+def _confined(rows: Rows, session: str) -> Permissions:
+    row = rows.sessions.get(session) if rows.feature_level >= levels.NODE_SESSION_OWNERS else None
+    if row is None:
+        return ()
+    permission = _Confinement("session use", session, "write")
+    permission.rows, permission.session_node = rows, row.node
+    return (permission,)
 
 
 def _owned(rows: Rows, session: str) -> Permissions:
-    """Return the permissions to use a session that has no node. A session created while ACLs were
-    disabled requires write access to everything it holds, like an etcd lease."""
+    """Return the permissions to use a session for a lock or as a lease. A session without a node that was
+    created while ACLs were disabled requires write access to everything it holds, like an etcd lease."""
+    row = rows.sessions.get(session)
+    if row is None or row.node:
+        return _confined(rows, session)
     if rows.session_owners.get(session) is not None:
         return (_Ownership("session ownership", session, "write"),)
     return _holdings(rows, session)
@@ -361,20 +500,22 @@ def _owned(rows: Rows, session: str) -> Permissions:
 def at_date(rows: Rows, needed: Permissions, date: int) -> Permissions:
     """Resolve the permissions that depend on whether a token is valid at `date`, in Unix nanoseconds.
 
-    A session belongs to its token until that is deleted or expires. It then requires the permission to
-    create it and access to everything it holds, so that it survives a rotation. An expired token may
-    be deleted only after a lock's TTL, so its row proves nothing."""
-    if _Ownership not in map(type, needed):
+    A session without a node belongs to its token until that is deleted or expires. It then requires the
+    permission to create it and access to everything it holds, so that it survives a rotation. An expired
+    token may be deleted only after a lock's TTL, so its row proves nothing."""
+    if _DATED.isdisjoint(map(type, needed)):
         return needed
     resolved: list[Permission] = []
     for permission in needed:
+        if isinstance(permission, _OfSession):
+            permission.date = date
         owner = rows.session_owners.get(permission.name) if type(permission) is _Ownership else None
         if owner is None:
             resolved.append(permission)
         elif _is_valid(rows, owner.accessor, date):
             resolved.append(Permission("token", owner.accessor, "write"))
         elif held := _holdings(rows, permission.name):
-            resolved += Permission("session", "", "write"), *held
+            resolved += _session_rule(rows, ""), *held
     return tuple(resolved)
 
 
@@ -389,8 +530,7 @@ def _is_valid(rows: Rows, accessor: str, date: int) -> bool:
 
 
 def _holdings(rows: Rows, session: str) -> Permissions:
-    row = rows.sessions.get(session) if session and rows.acl_enabled else None
-    if row is None or row.node:
+    if not rows.acl_enabled:
         return ()
     held = _Holdings("session holdings", session, "write")  # sorts after the cheaper permissions
     held.rows = rows
@@ -480,11 +620,11 @@ def refused_steps(
 ) -> tuple[query.StepError, ...]:
     """Return the steps of a transaction that the authorizer denies, with the first reason of each."""
     denial = partial(_denial, authorizer)
-    cached_denial = cache(denial)  # only for holdings: other permissions may be equal, yet differ in their errors
+    cached_denial = cache(denial)  # only for sessions: other permissions may be equal, yet differ in their errors
     refused = []
     for number, step in enumerate(_steps_to_authorize(steps)):
         for permission in needed(step):
-            if text := (cached_denial if type(permission) is _Holdings else denial)(permission):
+            if text := (cached_denial if isinstance(permission, _Holdings | _OfSession) else denial)(permission):
                 refused.append(query.StepError(number, "denied", text))
                 break
     return tuple(refused)

@@ -9,6 +9,7 @@ from coordd.state.access.permissions import Permissions, key_operation
 from coordd.state.access.scopes import see
 from coordd.state.keys import etcd_operations
 from coordd.state.keys.mvcc_reads import attached_keys
+from coordd.state.locks import owners
 from coordd.state.rows import Rows
 
 
@@ -33,7 +34,7 @@ def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> Kv
 
 def _may_list(rows: Rows, listing: ReadRange, authorizer: Authorizer) -> bool:
     keys = attached_keys(rows, listing.lease, listing.revision)
-    return authorizer.allows("session", "", "read") and all(authorizer.allows("key", key, "read") for key in keys)
+    return owners.may_look_up(rows, authorizer, "") and all(authorizer.allows("key", key, "read") for key in keys)
 
 
 def _listing(query: KvRead) -> ReadRange | None:

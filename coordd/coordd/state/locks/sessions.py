@@ -83,7 +83,7 @@ def create(rows: Rows, command: CreateSession) -> Done:
             modify_index=rows.index,
         )
     )
-    if command.owner and not command.node:
+    if command.owner and (not command.node or rows.feature_level >= levels.NODE_SESSION_OWNERS):
         rows.session_owners.put(SessionOwnerRow(command.id, command.owner))
     if command.ttl:
         rows.session_details.put(SessionDetailsRow(command.id, command.ttl))

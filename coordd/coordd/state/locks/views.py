@@ -22,6 +22,7 @@ from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import LOCKED_KEY
 from coordd.state.keys.kv import is_locked
 from coordd.state.locks import holders as lock_holders
+from coordd.state.locks import owners
 from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.rows import Rows
 from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
@@ -56,11 +57,11 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
 
 
 def with_sessions(rows: Rows, shown: Iterable[LockInfo], authorizer: Authorizer) -> tuple[LockInfo, ...]:
-    """Add the name and node of each holder's session, if the token may read sessions there."""
+    """Add the name and node of each holder's session, if the token may read it."""
 
     def described(info: LockInfo) -> LockInfo:
         session = rows.sessions.get(info.holder) if info.holder else None
-        if session is None or not authorizer.allows("session", session.node, "read"):
+        if session is None or not owners.may_look_up(rows, authorizer, session.node):
             return info
         return msgspec.structs.replace(info, session_name=session.name, session_node=session.node)
 

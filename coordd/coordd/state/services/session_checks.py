@@ -29,11 +29,20 @@ def follows_a_session(rows: Rows, check: CheckRow | CheckDefinition) -> bool:
 
 def named(rows: Rows, node: str, session_name: str) -> list[CheckRow]:
     """Return the checks on a node that follow sessions with this name."""
-    if rows.feature_level < levels.SESSION_CHECKS or not (node and session_name and rows.check_details.count):
-        return []
-    checks = rows.checks.select("WHERE node = ? AND type = ? ORDER BY id", (node, _TYPE))
+    checks = _candidates(rows, node, session_name)
     charge_scan(rows, len(checks))
     return [check for check in checks if _session_name(rows, check) == session_name]
+
+
+def is_followed(rows: Rows, node: str, session_name: str) -> bool:
+    """Return whether `named` would return a check. It charges no work, so it may run outside a command."""
+    return any(_session_name(rows, check) == session_name for check in _candidates(rows, node, session_name))
+
+
+def _candidates(rows: Rows, node: str, session_name: str) -> list[CheckRow]:
+    if rows.feature_level < levels.SESSION_CHECKS or not (node and session_name and rows.check_details.count):
+        return []
+    return rows.checks.select("WHERE node = ? AND type = ? ORDER BY id", (node, _TYPE))
 
 
 def charge_scan(rows: Rows, scanned: int) -> None:

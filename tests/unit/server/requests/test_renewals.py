@@ -57,6 +57,22 @@ def guarded(server: RequestHarness) -> RequestHarness:
     return server
 
 
+def test_session_on_a_node_is_renewed_by_its_creator_and_by_a_node_rule(guarded: RequestHarness) -> None:
+    guarded.write_all(
+        c.Register("n", "10.0.0.1"),
+        c.AclPutPolicy("team", '{"session": {"@own": "write"}}'),
+        c.AclPutPolicy("all", '{"session_prefix": {"": "write"}}'),
+        *(c.AclPutToken(name, hashed(name), ("team",)) for name in ("shop", "pay")),
+        c.AclPutToken("all", hashed("all"), ("all",)),
+        token="root",
+    )
+    guarded.write_all(c.CreateSession("s", "n", ttl_ms=10_000, node_checks=(), owner="pay"), token="shop")
+    reply = guarded.request(batch(*(Renewal(token, ("s",)) for token in ("shop", "pay", "all"))))
+    assert [result.ttls_ms for result in expect(Renewed, reply).results] == [(10_000,), (DENIED,), (10_000,)]
+    for token in ("pay", "all"):
+        assert expect(Error, guarded.request(write(c.DestroySession("s")), token=token)).code == "denied"
+
+
 def test_batch_authorizes_each_part_with_its_own_token(guarded: RequestHarness) -> None:
     sessions = "one", "two", "gone"
     request = batch(*(Renewal(token, sessions) for token in ("one", "two", "", "unknown", "root")))
