@@ -260,7 +260,7 @@ def info(call: Call, name: LockName) -> None:
     described = {
         session.id: described_session(session) for session in call.link.read(ListSessions(), Sessions).sessions
     }
-    described[lock.holder] = document["held_by"]  # with `@own`, the list lacks the sessions of colleagues
+    described[lock.holder] = str(document["held_by"])  # with `@own`, the list lacks the sessions of colleagues
     for entry in (*document["holders"], *document["queue"]):
         entry["by"] = entry["by"] or described.get(entry["session"], "")
     rows = [{"state": "shares it" if entry["shared"] else "holds it", **entry} for entry in document["holders"]]

@@ -238,8 +238,8 @@ def test_own_rule_shows_the_holders_of_readable_locks_and_the_keys_of_a_lease() 
     state.done(c.KvPut("shop/leader", b"", acquire="s"))
     (lock,) = state.get(q.Locks, q.ListLocks(keys=True), state.authorizer("shop")).locks
     assert lock.session_node == "n"
-    state.session(LEASE, owner="shop")
-    state.run(k.KvChange(k.Put("shop/a", b"", LEASE)))
+    state.session(LEASE, owner="shop", behavior="delete", lock_delay_ms=0)
+    assert not isinstance(state.run(k.KvChange(k.Put("shop/a", b"", LEASE))), c.Failure)
     listing = k.KvRead(k.ReadRange("", "", keys_only=True, lease=LEASE))
     state.value(listing, state.authorizer("shop"))
     with pytest.raises(DeniedError):

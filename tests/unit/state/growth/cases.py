@@ -361,6 +361,7 @@ LEADER: dict[str, Lookup] = {
     "count_due_keys": Lookup(lambda machine: [machine.count_due_keys(scan) for scan in _SCANS]),
     "oldest_events": Lookup(lambda machine: machine.oldest_events(0, 1)),  # a full scan has a limit above both sizes
     "required": Lookup(lambda machine: machine.required(host(7))),
+    "required_to_renew": Lookup(lambda machine: machine.required_to_renew("session-7")),
     "known_ids": Lookup(lambda machine: machine.known_ids(c.Deregister("node-7", "OWN", external=True))),
     "preceding": Lookup(lambda machine: machine.preceding(a.AclRemoveMethod("method-7"), TERM)),
     "outgrows_removal": Lookup(lambda machine: machine.outgrows_removal(c.CreateSession("new", "node-7"))),
