@@ -31,7 +31,7 @@ def test_session_without_a_node_is_destroyed_with_its_owners_permission(state: S
     state.session("s2", node="n1")
     own, on_node = (state.machine.required(c.DestroySession(session)) for session in ("s1", "s2"))
     assert own != on_node
-    assert [(permission.resource, permission.name) for permission in on_node] == [("session", "n1")]
+    assert [(permission.resource, permission.name) for permission in on_node] == [("session destruction", "s2")]
 
 
 def test_first_use_of_the_history_needs_no_operator_permission(state: StateHarness) -> None:

@@ -194,7 +194,7 @@ READ_WRITE_C = ("c", "read"), ("c", "write")
         (c.Deregister("n1", check_id="up"), [Permission("service", "db", "write", node="n1")]),
         (c.Deregister("n1", check_id="disk"), [NODE._replace(node="n1")]),
         (c.CreateSession("s", "n1"), [Permission("session", "n1", "write")]),
-        (c.DestroySession("s1"), [Permission("session", "n1", "write")]),
+        (c.DestroySession("s1"), [Permission("session destruction", "s1", "write")]),
         (c.DestroySession("nope"), []),
         (c.LockAcquire("l", "s"), [Permission("lock", "l", "write")]),
         (c.LockRelease("l", 1), [Permission("lock", "l", "write")]),
