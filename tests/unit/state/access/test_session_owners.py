@@ -189,6 +189,12 @@ def test_own_rule_acquires_only_with_a_session_that_the_token_may_renew(holdings
         state.close()
 
 
+@pytest.mark.parametrize("rule", [NODE_RULE, NODE_RULE | OWN, {}])
+def test_token_that_is_not_confined_acquires_with_any_session_on_a_node(rule: dict[str, Any]) -> None:
+    state = with_session(rule, "n", "valid", "empty")
+    assert all(may(state, "stranger", command) for command in uses("pay"))
+
+
 def test_denial_of_a_foreign_session_gives_the_cause_but_not_its_holdings() -> None:
     state = with_session(NODE_RULE, "n", "valid", "key")
     text = denial(state, "stranger", state.machine.required(c.DestroySession("s")))
