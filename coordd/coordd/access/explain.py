@@ -10,7 +10,7 @@ from coordd.access.authorizer import Access, Authorizer
 from coordd.access.builtin import DENY_EVERYTHING
 from coordd.access.name_table import in_ranges
 from coordd.access.policy import load_policy
-from coordd.access.rules import RANGES, RESOURCES, WHOLES, parse_stored_rules
+from coordd.access.rules import OWN_SESSIONS, RANGES, RESOURCES, WHOLES, parse_stored_rules
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
 from coordd.messages.key_bytes import bytes_of
@@ -87,6 +87,9 @@ def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, 
     if allowed and resource == "key" and not (is_granted if deciding.level else explained.default == "allow"):
         ranging = dict.fromkeys(source.source for source in token.sources if _has_range(source, name, access))
         return Reason(True, f"{RANGES} has this key for {access}, by {' and '.join(ranging)}")
+    if resource == "session" and not allowed and authorizer.allows_own_sessions(name, access):
+        own = f'session "{OWN_SESSIONS}" = {authorizer.own_sessions}'
+        return Reason(False, f"{own} allows only the token's own sessions there, from feature level 18")
     if not deciding.part:
         default = "deny" if resource == "acl" else explained.default
         return Reason(allowed, f"no rule of the token matches, and the default is {default}")
@@ -143,6 +146,11 @@ def changed_permissions(before: Authorizer, after: Authorizer, names: Iterable[N
             if could != after.allows(resource, name, access):
                 on = f" {name.replace(_BENEATH, '*')}" if resource in RESOURCES else ""
                 changes.append(("loses" if could else "gains", f"{resource}:{access}{on}"))
+            elif resource == "session" and before.own_sessions == after.own_sessions:  # a denial overrides `@own`
+                could, can = (version.allows_own_sessions(name, access) for version in (before, after))
+                if could != can:
+                    right = f"session:{access} {OWN_SESSIONS} on {name.replace(_BENEATH, '*')}"
+                    changes.append(("loses" if could else "gains", right))
     return changes
 
 

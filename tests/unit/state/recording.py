@@ -60,6 +60,7 @@ from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
 from tests.support.error_texts import without_reasons
 from tests.support.state.harness import LOCK_FLAGS, SECOND, entry
+from tests.unit.state import story_authors, story_history_cap, story_join_policies, story_session_owners
 from tests.unit.state.random_logs import random_command, random_steps
 
 DIRECTORY = Path(__file__).with_name("recorded")
@@ -972,6 +973,10 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
     for command in (*STORY, *mass_expiry(len(STORY) + 4)):
         time += SECOND // 2
         yield 2, entry(command, time)
+    for story in (story_history_cap, story_join_policies, story_session_owners, story_authors):
+        for command in story.STORY:
+            time += SECOND // 2
+            yield 2, entry(command, time, author=story_authors.AUTHOR if story is story_authors else "")
     joint = msgspec.structs.replace
     outgoing = (SERVERS[0].id, SERVERS[1].id)
     yield 3, encode_configuration(joint(Configuration("c1", "recorded", SERVERS), outgoing=outgoing))

@@ -361,13 +361,12 @@ def put_policy(
     keep_slash: KeepSlash = False,
 ) -> None:
     """Create a policy or replace its rules, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
-    from coordd.access.consul_rules import Translated
-    from coordd.access.rules import parse_rules
+    from coordd.access.consul_rules import Translated, with_own_sessions
     from coordd_cli.access import policies
 
     text = read_document(rules)
     try:
-        parse_rules(text)
+        text = with_own_sessions(text)
     except InvalidError as error:
         hint = "" if text.lstrip().startswith("{") else _file_hint(rules) or " (`policy write` takes Consul's HCL)"
         raise InvalidError(error.text + hint) from error

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from coordd.access.authorizer import Default
-from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, NAMED, builtin
+from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, builtin
 from coordd.errors import ConfigError
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo, RoleInfo
@@ -16,6 +16,7 @@ from coordd.messages.query import PolicyInfo, TokenInfo
 from coordd_cli.access.backup_policy import backup_policy
 from coordd_cli.access.sync import declarations as declared
 from coordd_cli.access.sync.declarations import METHOD, POLICY, ROLE, TOKEN, Key, Objects
+from coordd_cli.access.token_names import name_of
 
 _ETCD_POLICIES, _ETCD_ROOT = ("etcd-", "etcd_"), Key(ROLE, "etcd-root")
 
@@ -35,7 +36,7 @@ class Snapshot:
         """Return the named tokens by name. Raises: ConfigError if two have the same name."""
         named: dict[str, TokenInfo] = {}
         for token in self.tokens:
-            if token.details.method == NAMED and (twin := named.setdefault(token.description, token)) is not token:
+            if name_of(token) and (twin := named.setdefault(token.description, token)) is not token:
                 both = " and ".join(
                     f"{each.accessor} (created {moment(each.details.created)})" for each in (twin, token)
                 )
@@ -47,7 +48,7 @@ class Snapshot:
 
     @cached_property
     def unnamed(self) -> list[TokenInfo]:
-        return [token for token in self.tokens if token.details.method != NAMED]
+        return [token for token in self.tokens if not name_of(token)]
 
     @cached_property
     def objects(self) -> Objects:
