@@ -32,7 +32,7 @@ class Access:
         self._cluster, self._root = cluster, cluster.directory / "root.token"
         run_coordctl(cluster, "acl", "bootstrap", "--out", self._root)
         self.root_token = self._root.read_text().strip()
-        self.coordctl("acl", "join-token", "--out", join := cluster.directory / "join.token")
+        self.coordctl("acl", "join-token", "--reusable", "--out", join := cluster.directory / "join.token")
         self.enrolment = f'join_token_file = "{join}"'
         """The setting with which an agent gets its token."""
 

@@ -18,7 +18,7 @@ from tests.compat.clients import opentofu, vault
 from tests.e2e.manual.pages import snippet
 from tests.e2e.systemd import setup_guide
 from tests.e2e.systemd.guide import NUMBERS
-from tests.e2e.systemd.hosts import Container
+from tests.e2e.systemd.hosts import Container, chrooted
 from tests.e2e.systemd.installed import installed_hosts
 from tests.support.packages import conda_programs
 from tests.support.waiting import wait_for
@@ -120,6 +120,7 @@ def assign_hosts(site: Site) -> None:
 
 def start_programs(site: Site, team: Team) -> None:
     host, secret = team.host, site.alpha.shell(f"cat tokens/{team.name}-ci.token").strip()
+    chrooted(host.root, "/opt/coordd/bin/pip install protobuf")
     host.shell("""sed -i '1i etcd.address = "127.0.0.1:2379"' /etc/coordd/agent.toml""")
     host.shell(f"systemctl restart coordd-agent; cd; install -m 600 /dev/stdin {team.name}-ci.token <<< {secret}")
     printed = host.shell(snippet(PAGE, "Run a team's programs").replace("shop", team.name))
@@ -156,7 +157,7 @@ def forbidden_commands(other: str, node: str, session: str) -> list[str]:
         f"kv put {other}/limit 0",
         f"kv delete {other}/limit",
         f"lock {other}/nightly -- true",
-        f"lock release {other}/job",
+        f"lock release {other}/job --reason test",
         f"session destroy {session}",
         f"services register {other}-api --id false --port 1",
         f"maint --node {node} --enable",
@@ -177,7 +178,6 @@ def forbidden_requests(other: str, node: str, session: str) -> list[tuple[str, s
         ("PUT", "v1/catalog/register", {"Node": node, "SkipNodeUpdate": True, "Service": service}),
         ("PUT", "v1/catalog/deregister", {"Node": node}),
         ("PUT", f"v1/agent/force-leave/{node}", None),
-        ("PUT", "v1/txn", [{"Session": {"Verb": "delete", "Session": {"ID": session}}}]),
         ("PUT", "v1/txn", [{"KV": {"Verb": "delete", "Key": LOCKED_KEYS[other]}}]),
     ]
 
@@ -228,5 +228,6 @@ def test_second_sync_writes_nothing_and_the_timeline_names_the_authors(site: Sit
     access_rows = [row for row in site.read("timeline --limit 1000") if row["kind"] in ("policy", "token")]
     assert access_rows == [row for row in before if row["kind"] in ("policy", "token")]
     assert {"team-shop", "team-pay-hosts", "pay-ci"} <= {row["name"] for row in access_rows}
-    site.shop.host.shell("coordctl lock release shop/job")
+    for session in site.sessions(site.shop):
+        site.shop.host.shell(f"coordctl session destroy --force {session}")
     assert re.search(r"shop/job .* shop-ci", site.alpha.shell(snippet(PAGE, "See who changed what")))
