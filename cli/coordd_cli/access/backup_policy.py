@@ -9,8 +9,12 @@ RENAMED_POLICY = "coordd-backup"
 """The policy's name once an import from Consul has needed the usual one."""
 
 
+def has_backup_mark(token: TokenInfo) -> bool:
+    return token.description == TOKEN_DESCRIPTION and token.policies in ((POLICY,), (RENAMED_POLICY,))
+
+
 def is_backup_token(token: TokenInfo, policy: PolicyInfo) -> bool:
-    return (token.description, token.policies) == (TOKEN_DESCRIPTION, (policy.name,))
+    return has_backup_mark(token) and token.policies == (policy.name,)
 
 
 def backup_policy(policies: Iterable[PolicyInfo], tokens: Iterable[TokenInfo]) -> PolicyInfo | None:

@@ -14,6 +14,7 @@ from coordd.messages.acl_query import ListRoles, Roles
 from coordd.messages.command import Done
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.advice import command_line
+from coordd_cli.access.backup_policy import has_backup_mark
 from coordd_cli.access.token_names import find_token, require_free_name
 from coordd_cli.core.call import Call, UsageError
 from coordd_cli.core.losses import OptionalReader
@@ -87,6 +88,11 @@ def _require_changeable(old: TokenInfo, new: AclSetToken, change: TokenChange) -
         raise UsageError("the anonymous token can't have another name")
     if change.name and method not in ("", NAMED):
         raise UsageError(f"token {old.accessor} belongs to {method}, and can't have a name")
+    if change.name and has_backup_mark(old):
+        raise UsageError(
+            f"token {old.accessor} belongs to the backups of `coordctl setup`, and can't have a name, "
+            "because `acl sync --prune` would then delete it"
+        )
     if method == NAMED and change.description is not None:
         raise UsageError("a named token has no description; to rename it, use --name")
     permissions = (old.management, old.details.grants, old.details.roles)

@@ -81,6 +81,7 @@ def test_naming_keeps_the_permissions_and_other_updates_keep_the_name(root: Cli)
         ("token update anonymous --name a", 2),
         ("token update agent --name a", 2),
         ("token update login --name a", 2),
+        ("token update backups --name a", 2),
         ("token update join --policy shop", 2),
         ("token delete person", 3),
         ("join-token --policy global-management", 2),
@@ -90,6 +91,8 @@ def test_naming_keeps_the_permissions_and_other_updates_keep_the_name(root: Cli)
 def test_refused_command_changes_no_token(root: Cli, server: SmallCluster, arguments: str, status: int) -> None:
     for accessor, method in {"agent": AGENT, "login": "sso", "join": JOIN}.items():
         server.seed(AclSetToken(accessor, hash_of(accessor), "person", method=method))
+    server.seed(AclSetPolicy("id-backup", "backup", '{"acl": "write"}'))
+    server.seed(AclSetToken("backups", hash_of("backups"), "Backups", grants=Grants(("backup",))))
     before = tokens(root)
     root("acl", *arguments.split(), status=status)
     assert tokens(root) == before
