@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from coordd import limits
-from coordd.access.builtin import ANONYMOUS, JOIN, builtin
+from coordd.access.builtin import ANONYMOUS, JOIN, SCOPED_JOIN, builtin
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.acl import AclRemovePolicy, AclRemoveRole
 from coordd.messages.command import AclDeleteToken, Command, Deregister, KvDelete
@@ -124,7 +124,9 @@ def _removal(kind: str, name: str, command: Command) -> ImportChange:
 
 def _is_left_alone(token: TokenInfo, own_policy: PolicyInfo | None) -> bool:
     """Return whether a token belongs to the setup, or has expired, so that the leader deletes it."""
-    is_setups = token.details.method == JOIN or (own_policy is not None and is_backup_token(token, own_policy))
+    is_setups = token.details.method in (JOIN, SCOPED_JOIN) or (
+        own_policy is not None and is_backup_token(token, own_policy)
+    )
     return is_setups or 0 < token.details.expires <= time.time_ns()
 
 

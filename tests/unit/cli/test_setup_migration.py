@@ -203,6 +203,7 @@ def test_copy_is_exact_and_keeps_the_setups_objects(server: SmallCluster, link: 
         assert differences(old) == set()
 
     full = from_file(SNAPSHOT)
+    cluster.create_join_token(link, "scoped-secret", 1, ["backup"])
     copy(full)
     emptied = replace(full, nodes=[node | {"Services": [], "Checks": []} for node in full.nodes])
     assert differences(emptied) == {(exact_copy.NODES, "deleted")}
@@ -213,4 +214,5 @@ def test_copy_is_exact_and_keeps_the_setups_objects(server: SmallCluster, link: 
     copy(OldState())
     assert cluster.find_token(link, "backup-secret").policies == ("backup",)
     assert cluster.find_token(link, "join-secret")
+    assert cluster.find_token(link, "scoped-secret")
     assert migration.read_stage(link) == "prepared"
