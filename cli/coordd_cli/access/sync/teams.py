@@ -31,6 +31,8 @@ def policies_of(name: str, team: Team) -> dict[Key, Policy]:
     """Raises: ValueError."""
     if not _NAME.fullmatch(name):
         raise ValueError("invalid name: expected up to 63 lowercase letters and digits, with '-' or '_' between them")
+    if name.endswith("-hosts"):
+        raise ValueError(f"invalid name: the policy team-{name} is for the hosts of team {name.removesuffix('-hosts')}")
     if team.rules.lstrip().startswith("{"):
         raise ValueError("rules must be HCL, not JSON, because they are appended to the team's policy")
     return {

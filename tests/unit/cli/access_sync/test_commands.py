@@ -283,6 +283,7 @@ def test_invalid_file_is_refused_with_its_name(site: Site) -> None:
         ("[policy.global-management]\nrules = ''", "belongs to coordd"),
         ("[team.a]\n[policy.team-a]\nrules = ''", "already declared"),
         ("[team.pay]\n[team.pay-eu]", "overlap"),
+        ("[team.pay-hosts]", "the hosts of team pay"),
         ("[team.'a\"']", "invalid name"),
         ("[auth_method.a]\nconfig = { BoundIssuer = 2020-01-01 }", "invalid config"),
         (METHOD.replace("1h", "1 hour"), "duration"),

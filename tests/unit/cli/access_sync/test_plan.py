@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from coordd.access.sealing import hash_of
 from coordd.errors import ConfigError
 from coordd.messages import levels
-from coordd.messages.acl import AclConfigure
+from coordd.messages.acl import AclConfigure, AclSetPolicy
 from coordd.messages.client import Servers
-from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
+from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Command
 from coordd.messages.query import PolicyInfo
 from coordd_cli.access.sync.cluster import read_snapshot
 from coordd_cli.access.sync.declarations import Declaration, Key, Policy, Role, Token
@@ -35,6 +35,13 @@ PROBES = [
     *product(["key"], ["x", "a", "ax", "a/", "a/a", "a/b", "a/bb", "a/c", "b", "c", "cc"], ["read", "write"]),
     *product(["acl", "operator", "mesh"], [""], ["read", "write"]),
 ]
+SESSION_RULES = (
+    {"lock": {"a": "write"}},
+    {"session": {"@own": "write"}},
+    {"session": {"n1": "deny"}},
+    {"session_prefix": {"": "write"}},
+    {"session_prefix": {"n": "deny"}},
+)
 TOKENS = ("caller", "t1", "t2")
 ADMIN = {Key("policy", "admin"): Policy('acl = "write"'), Key("token", "caller"): Token(("admin",))}
 
@@ -62,6 +69,10 @@ class Cluster(StateHarness):
         authorizers = {name: self.authorizer(name) for name in self.snapshot().named}
         return {
             (name, *probe) for name, authorizer in authorizers.items() for probe in PROBES if authorizer.allows(*probe)
+        } | {
+            (name, "create a session", node)
+            for (name, authorizer), node in product(authorizers.items(), ("n1", "n2", "x"))
+            if authorizer.allows("session", node, "write") or authorizer.allows_own_sessions(node, "write")
         }
 
 
@@ -86,6 +97,8 @@ def random_policy(rng: random.Random) -> Policy:
         rules["key_range"] = {rng.choice(("a/b\0b", "a\0a/c")): "write"}
     if rng.random() < 0.3:
         rules[rng.choice(("operator", "mesh", "acl"))] = rng.choice(("write", "deny"))
+    if rng.random() < 0.5:
+        rules |= rng.choice(SESSION_RULES)
     return Policy(json.dumps(rules))
 
 
@@ -136,6 +149,42 @@ def denials(first: str, second: str) -> dict[Key, Declaration]:
 def test_moved_denial_is_added_before_it_is_removed(cluster: Cluster) -> None:
     list(cluster.sync(denials("a", "")))
     assert [step.key.name for step in cluster.sync(denials("", "a"))] == ["p2", "p1"]
+
+
+def test_denial_that_overrides_own_sessions_is_not_lifted_while_it_moves(cluster: Cluster) -> None:
+    def denied_by(name: str) -> dict[Key, Declaration]:
+        return {
+            **{Key("policy", p): Policy('session "n1" { policy = "deny" }' if p == name else "") for p in ("p1", "p2")},
+            Key("policy", "locks"): Policy('lock "a" { policy = "write" }'),
+            Key("token", "t1"): Token(("locks", "p1", "p2")),
+        }
+
+    list(cluster.sync(denied_by("p1")))
+    assert [step.key.name for step in cluster.sync(denied_by("p2"))] == ["p2", "p1"]
+
+
+@pytest.mark.parametrize("level", [17, 18])
+def test_plan_names_the_feature_level_that_own_sessions_need(level: int) -> None:
+    with closing(Cluster(level=level)) as cluster:
+        noted = [step.key.name for step in cluster.sync(dict(declarations_in("[team.a]"))) if "18" in str(step.effects)]
+    assert noted == (["team-a"] if level < 18 else [])
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        AclPutPolicy("old", '{"lock": {"a": "write"}}'),
+        AclSetPolicy("id", "old", '{"lock": {"a": "write"}}'),
+        AclSetPolicy("id", "old", '{"lock": {"a": "write"}}', 'lock "a" { policy = "write" }'),
+    ],
+    ids=["level 1", "JSON", "HCL"],
+)
+def test_stored_lock_rule_gains_own_sessions_only_by_an_edit(cluster: Cluster, stored: Command) -> None:
+    cluster.done(stored)
+    export = "\n".join(export_lines(cluster.snapshot()))
+    assert not list(cluster.sync(dict(declarations_in(export))))
+    (step,) = cluster.sync(dict(declarations_in(export + '\ndescription = "edited"')))
+    assert "the policy gains session:write @own" in step.effects
 
 
 def test_swapped_denials_are_refused_until_the_restricting_half_is_applied(cluster: Cluster) -> None:
