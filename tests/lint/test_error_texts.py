@@ -34,7 +34,7 @@ ALLOWED = {
     "http._without_echo": "masks a password",
     "labels._service": "removes the place of a setting",
     "environment.load_settings": "names the variable of a missing setting",
-    "services._print_result": "adds advice for an agent without a token",
+    "services._enroll_advice": "adds advice for an agent without a token",
     "services_files.read_all": "removes the file's name",
     # These read no error.
     "agent.monitor": "the log lines in an Ok",
