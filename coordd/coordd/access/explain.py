@@ -157,10 +157,17 @@ def changed_permissions(before: Authorizer, after: Authorizer, names: Iterable[N
 def exceeds(authorizer: Authorizer, bounds: Sequence[Authorizer], names: Iterable[Name]) -> bool:
     """Return whether the authorizer has a permission on these names that none of `bounds` has."""
     return any(
-        authorizer.allows(resource, name, access) and not any(bound.allows(resource, name, access) for bound in bounds)
+        allows(authorizer, resource, name, access)
+        and not any(allows(bound, resource, name, access) for bound in bounds)
         for resource, name in names
+        for allows in ((Authorizer.allows, _allows_own) if resource == "session" else (Authorizer.allows,))
         for access in _ACCESSES
     )
+
+
+def _allows_own(authorizer: Authorizer, resource: str, node: str, access: Access) -> bool:
+    """Return whether any rule gives the token this access to its own sessions on the node."""
+    return authorizer.allows(resource, node, access) or authorizer.allows_own_sessions(node, access)
 
 
 def key_boundaries(names: Iterable[Name]) -> Iterator[Name]:

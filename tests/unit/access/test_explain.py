@@ -2,8 +2,9 @@
 
 import pytest
 
-from coordd.access.authorizer import Access
-from coordd.access.explain import explain, losses, reason_of, split_resource
+from coordd.access.authorizer import Access, Authorizer
+from coordd.access.explain import exceeds, explain, losses, mentioned_names, reason_of, split_resource
+from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
 
@@ -74,3 +75,42 @@ def test_policy_change_lists_lost_and_gained_permissions() -> None:
     assert list(losses(explained(TOKEN), "other", "{}")) == []
     changes = losses(explained(TOKEN), "etcd", '{"key_range": {"x/\\u0000x/5": "read"}}')
     assert [(change.change, change.right) for change in changes] == [("loses", "key:read x/5")]
+
+
+OWN = Source("policy own", "own", '{"session": {"@own": "write"}}')
+
+
+@pytest.mark.parametrize(
+    ("rules", "name", "allowed", "why"),
+    [
+        ("{}", "@own", True, 'session "@own" = write, by policy own'),
+        ("{}", "n", False, 'session "@own" = write allows only the token\'s own sessions there, from feature level 18'),
+        ('{"session": {"n": "write"}}', "n", True, 'session "n" = write, by policy p'),
+        ('{"session": {"n": "deny"}}', "n", False, 'session "n" = deny, by policy p'),
+    ],
+)
+def test_own_sessions_are_explained(rules: str, name: str, allowed: bool, why: str) -> None:
+    token = ExplainedToken("t", "", False, (OWN, Source("policy p", "p", rules)))
+    assert reason_of(explained(token), token, "session", name, "write") == (allowed, why)
+
+
+def test_policy_change_lists_a_denial_that_overrides_own_sessions() -> None:
+    def changes(old: str, new: str) -> list[str]:
+        token = ExplainedToken("t", "", False, (OWN, Source("policy p", "p", old)))
+        return [f"{change.change} {change.right}" for change in losses(explained(token), "p", new)]
+
+    denial = '{"session_prefix": {"db": "deny"}}'
+    assert changes("{}", denial) == ["loses session:read @own on db*", "loses session:write @own on db*"]
+    assert changes(denial, "{}") == ["gains session:read @own on db*", "gains session:write @own on db*"]
+
+
+def test_own_sessions_exceed_bounds_that_deny_a_node() -> None:
+    denial, node_rule = '{"session": {"db": "deny"}}', '{"session_prefix": {"": "write"}}'
+    own, denied, everywhere = (
+        Authorizer(list(map(parse_rules, texts))) for texts in ([OWN.rules], [OWN.rules, denial], [node_rule])
+    )
+    names = mentioned_names([OWN.rules, denial, node_rule])
+    assert exceeds(own, [denied], names)
+    assert not exceeds(own, [everywhere], names)
+    assert exceeds(everywhere, [own], names)
+    assert not exceeds(denied, [own], names)

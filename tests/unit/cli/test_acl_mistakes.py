@@ -33,6 +33,13 @@ def test_put_grants_only_what_a_new_policy_says(server: SmallCluster, root: Cli,
     assert root("acl", "policy", "read", "p") == OPERATOR + "\n"
 
 
+def test_put_of_a_rule_for_locks_implies_own_sessions(server: SmallCluster, root: Cli) -> None:
+    root("acl", "policy", "put", "p", '{"lock": {"job": "write"}}')
+    server.seed(AclPutToken("t", hash_of("t"), ("p",)))
+    assert "by policy p" in root("acl", "why", "t", "session:@own", "write")
+    assert "only the token's own sessions" in root("acl", "why", "t", "session:n", "write", status=4)
+
+
 def test_put_keeps_the_meaning_of_a_stored_policy(server: SmallCluster, root: Cli) -> None:
     server.seed(AclPutPolicy("p", OPERATOR))
     server.seed(AclPutToken("t", hash_of("t"), ("p",)))
