@@ -167,6 +167,21 @@ class _SessionCheck(Permission):
             authorizer.require("session", self.node, "write", hint=hint)
 
 
+class _NewSessionCheck(Permission):
+    """The permission to register a check of the type `session` on `node`. A token with `@own` needs a rule
+    for that node or its sessions, because the check keeps other teams from creating a session there."""
+
+    def granted(self, authorizer: Authorizer) -> bool:
+        return authorizer.own_sessions != "write" or any(
+            authorizer.allows(resource, self.node, "write") for resource in ("session", "node")
+        )
+
+    def require(self, authorizer: Authorizer) -> None:
+        if not self.granted(authorizer):
+            hint = '. The rule session "@own" is not sufficient for a check of the type session'
+            authorizer.require("session", self.node, "write", hint=hint)
+
+
 class _OfSession(Permission):
     """A permission on the session `name`. `at_date` sets `date`."""
 
@@ -390,6 +405,8 @@ def register(rows: Rows, item: command.Register) -> Permissions:
     )
     for check in item.checks:
         needed.update(_check(rows, item.node, check.id))
+        if rows.feature_level >= levels.NODE_SESSION_OWNERS and session_checks.follows_a_session(rows, check):
+            needed.add(_NewSessionCheck("new session check", "", "write", node=item.node))
         if check.service_id in names:
             continue
         needed.update(_service(rows, item.node, check.service_id) or (of_node,))

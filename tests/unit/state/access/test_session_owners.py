@@ -236,6 +236,31 @@ def test_session_that_a_check_follows_needs_a_node_rule() -> None:
         assert not may(state, "own", c.Transaction(tuple(c.Step(change=change) for change in order)))
 
 
+@pytest.mark.parametrize(
+    ("level", "rules", "is_allowed"),
+    [
+        (levels.SUPPORTED, OWN, False),
+        (levels.SUPPORTED, OWN | NODE_RULE, True),
+        (levels.SUPPORTED, OWN | {"node": {"n": "write"}}, True),
+        (levels.SUPPORTED, {}, True),
+        (BEFORE, OWN, True),
+    ],
+)
+def test_own_rule_registers_no_check_that_would_block_the_sessions_of_others(
+    level: int, rules: dict[str, Any], is_allowed: bool
+) -> None:
+    state = cluster(level)
+    add_token(state, "pay", rules | {"service": {"pay": "write"}})
+    for kind, expected in (("session", is_allowed), ("ttl", True)):
+        services, checks = (
+            (c.ServiceDefinition("pay", "pay"),),
+            (c.CheckDefinition("c", "c", service_id="pay", type=kind),),
+        )
+        register = c.Register("n", "", services=services, checks=checks, skip_node_update=True)
+        assert may(state, "pay", register) is expected
+        assert may(state, "pay", c.Transaction((c.Step(change=register),))) is expected
+
+
 def test_own_rule_shows_the_holders_of_readable_locks_and_the_keys_of_a_lease() -> None:
     state = cluster()
     add_token(state, "shop", team("shop") | OWN)
