@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import NamedTuple, get_args
+from typing import NamedTuple
 
 from coordd.access import explain
-from coordd.access.authorizer import Access, Authorizer
+from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import GLOBAL_MANAGEMENT, builtin, identity_rules
 from coordd.access.consul_rules import rules_of
 from coordd.access.policy import load_policy, with_acl_read
@@ -161,8 +161,7 @@ class Simulation:
         names = self._deciding_names((now, *bounds))
         if _has_ranges((now, *bounds)):
             names.update(list(explain.key_boundaries(names)))
-        current, allowed = self.authorizer(now), [self.authorizer(bound) for bound in bounds]
-        return explain.exceeds(current, allowed, names) or _exceeds_by_own_sessions(current, allowed, names)
+        return explain.exceeds(self.authorizer(now), [self.authorizer(bound) for bound in bounds], names)
 
     def _changes(self, old: Permissions, new: Permissions) -> Sequence[tuple[str, str]]:
         """Return "loses" or "gains" with each permission that differs."""
@@ -177,17 +176,6 @@ class Simulation:
         if not _has_ranges(versions):
             texts -= frozenset.intersection(*(version.rules for version in versions))
         return {name for text in texts for name in self._mentioned(text)}
-
-
-def _exceeds_by_own_sessions(current: Authorizer, bounds: Sequence[Authorizer], names: set[explain.Name]) -> bool:
-    """Return whether `session "@own"` applies on a node whose sessions all of `bounds` deny."""
-    return any(
-        current.allows_own_sessions(node, access)
-        and not any(bound.allows_own_sessions(node, access) or bound.allows(resource, node, access) for bound in bounds)
-        for resource, node in names
-        if resource == "session"
-        for access in get_args(Access)
-    )
 
 
 def _has_ranges(versions: Sequence[Permissions]) -> bool:
