@@ -2,7 +2,8 @@
 
 import { create, edit, ignoredRules, isBuiltin } from "./access_editor.js";
 import { Settings } from "./address.js";
-import { request, follow, get, isDenied } from "./api.js";
+import { request, isDenied } from "./api.js";
+import { follow, get } from "./reads.js";
 import { load, propose } from "./dialog.js";
 import { badge, command, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";

@@ -3,7 +3,8 @@
 // An update replaces the whole item. So an edit sends the item as it was read, with only the changed
 // fields replaced, and only if its ModifyIndex is still the same (compare-and-swap).
 
-import { request, get } from "./api.js";
+import { request } from "./api.js";
+import { get } from "./reads.js";
 import { labelled, load, propose } from "./dialog.js";
 import { difference, differenceView } from "./difference.js";
 import { h } from "./dom.js";

@@ -1,7 +1,7 @@
 // Recognizes the names and values that coordd makes up for Consul's clients, so that the views can use coordd's own terms.
 // Users may register the same names, so a name alone never decides.
 
-import { repeat } from "./api.js";
+import { repeat } from "./reads.js";
 
 /** The service whose instances are the cluster's servers, unless a user has registered a service with this name. */
 export const SERVERS_SERVICE = "consul";

@@ -2,7 +2,8 @@
 // check-and-set.
 
 import { Settings, topRow } from "./address.js";
-import { request, follow, get, isDenied } from "./api.js";
+import { request, isDenied } from "./api.js";
+import { follow, get } from "./reads.js";
 import { propose } from "./dialog.js";
 import { clock, command, h, link, quoted } from "./dom.js";
 import { difference, differenceView } from "./difference.js";

@@ -1,4 +1,5 @@
-import { request, follow } from "./api.js";
+import { request } from "./api.js";
+import { follow } from "./reads.js";
 import { labelled, propose } from "./dialog.js";
 import { command, fixed, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";

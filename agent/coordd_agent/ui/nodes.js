@@ -1,4 +1,4 @@
-import { follow, get } from "./api.js";
+import { follow, get } from "./reads.js";
 import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, instanceNamer, isServer, ownMeta } from "./consul.js";
 import { badge, copyable, facts, fields, fixed, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { drainButton, drainList, isDrained, isRecord } from "./drains.js";

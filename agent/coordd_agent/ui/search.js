@@ -2,7 +2,7 @@
 // looked through here. Of keys there may be very many, so the servers look through them, once the typing pauses.
 
 import { Settings } from "./address.js";
-import { get } from "./api.js";
+import { get } from "./reads.js";
 import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers } from "./consul.js";
 import { badge, copyable, h, link } from "./dom.js";
 import { Rows, worstFirst } from "./list.js";

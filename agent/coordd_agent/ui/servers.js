@@ -1,4 +1,4 @@
-import { repeat } from "./api.js";
+import { repeat } from "./reads.js";
 import { badge, copyable, fixed, h, withReason } from "./dom.js";
 import { Rows } from "./list.js";
 import { plot } from "./plot.js";

@@ -1,4 +1,4 @@
-import { follow, get, repeat } from "./api.js";
+import { follow, get, repeat } from "./reads.js";
 import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers, checkName, instanceNamer, isServer } from "./consul.js";
 import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { drainButton, drainReason, isRecord } from "./drains.js";

@@ -1,7 +1,7 @@
 // The timeline: events of services, nodes, servers, locks, keys and access, newest first.
 
 import { Settings } from "./address.js";
-import { follow, get } from "./api.js";
+import { follow, get } from "./reads.js";
 import { NODE_CHECK, NODE_CHECK_LABEL } from "./consul.js";
 import { STATUSES, badge, clock, h, link } from "./dom.js";
 import { List } from "./list.js";

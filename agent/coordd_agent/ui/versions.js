@@ -1,7 +1,8 @@
 // Key versions: a key's past values, and the deleted keys of a directory. A restore is an ordinary write with
 // compare-and-swap.
 
-import { ApiError, follow, get, request } from "./api.js";
+import { ApiError, request } from "./api.js";
+import { follow, get } from "./reads.js";
 import { load, propose } from "./dialog.js";
 import { commonLength, difference, differenceView, hunks } from "./difference.js";
 import { clock, command, h, link, quoted, withReason } from "./dom.js";
