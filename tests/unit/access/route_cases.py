@@ -50,6 +50,7 @@ _VALUES = {
     "after": "",
     "agents": "true",
     "authmethod": "sso",
+    "by": "anonymous",
     "change": "11",
     "connect": "true",
     "containing": "a",

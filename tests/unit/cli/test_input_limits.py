@@ -322,13 +322,14 @@ def test_consul_snapshot_is_decoded_across_pieces(tmp_path: Path) -> None:
 
 OUTPUTS = {
     *("dev data_dir", "install-units root", "debug file", "tls ca create folder", "backup follow folder"),
-    *("backup save file", "snapshot save file", "backup copy folder"),
+    *("backup save file", "snapshot save file", "backup copy folder", "acl sync secrets"),
 }
 """Paths that are only written, like each `--out`."""
 READERS = {
     "kv put value": "kv put k @ZERO",
     "kv import data": "kv import @ZERO",
     "kv sync path": "kv sync ZERO a/",
+    "acl sync directory": "acl sync DIR/access",
     "acl policy put rules": "acl policy put a @ZERO",
     "acl policy write rules": "acl policy write a @ZERO",
     "acl sso setup ca_file": "acl sso setup --ca-file ZERO",
@@ -391,7 +392,8 @@ def test_every_parameter_that_names_a_file_is_known() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("line", READERS.values())
 def test_endless_file_is_refused(line: str, cli: Cli, tmp_path: Path) -> None:
-    for name in ("zero.toml", "ca.pem", "ca-key.pem"):
+    (tmp_path / "access").mkdir()
+    for name in ("zero.toml", "access/zero.toml", "ca.pem", "ca-key.pem"):
         (tmp_path / name).symlink_to("/dev/zero")
     (tmp_path / "template").write_text("text")
     (tmp_path / "server.toml").touch(0o600)

@@ -93,7 +93,7 @@ TARGETS = [
     "/v1/session/list",
     *(
         f"/v1/coordd/timeline?limit=3&{query}"
-        for query in ("service=web", "node=n1", "lock=", "key=b/", "after=&last=900000h")
+        for query in ("service=web", "node=n1", "lock=", "key=b/", "by=anonymous", "after=&last=900000h")
     ),
     "/v1/coordd/troubles",
 ]

@@ -257,7 +257,7 @@ def test_binding_rule_can_be_removed(started: StateHarness) -> None:
     for rule in ("b1", "b2"):
         started.done(acl.AclSetBindingRule(rule, "sso", "role", "team"))
     started.done(acl.AclRemoveBindingRule("b1"))
-    assert started.machine.changes == {("acl",)}
+    assert started.machine.changes == {("acl",), ("access-events",)}
     shown = repr(started.value(ListBindingRules()))
     assert "'b2'" in shown
     assert "'b1'" not in shown
