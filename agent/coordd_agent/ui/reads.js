@@ -89,3 +89,14 @@ export async function repeat(path, show, report, signal, ms, slowdown = 0) {
     await sleep(Math.max(ms, body === undefined ? 0 : slowdown * (performance.now() - began)));
   }
 }
+
+const RETRY_MS = 2_000;
+
+/** Fetch one JSON document, and retry until that succeeds. Once `signal` is aborted, the promise never settles. */
+export function getWithRetries(path, report, signal) {
+  const { promise, resolve } = Promise.withResolvers();
+  const done = new AbortController();
+  repeat(path, (body) => (done.abort(), resolve(body)), report, AbortSignal.any([done.signal, signal]), RETRY_MS);
+  signal.addEventListener("abort", () => report(path, null), { signal: done.signal });
+  return promise;
+}

@@ -1,4 +1,7 @@
-"""Drives Debian's Chromium with Selenium, and starts a development cluster for it."""
+"""Drives Debian's Chromium with Selenium, and starts a development cluster for it.
+
+With COORDD_GECKODRIVER set to that program's path, the tests use Firefox. Those that need Chromium's protocol then fail.
+"""
 
 import contextlib
 import json
@@ -36,22 +39,32 @@ _FLAGS = [
     "--disable-component-update",
     "--disable-sync",
 ]
+_GECKODRIVER = os.environ.get("COORDD_GECKODRIVER", "")
 
 
 @contextlib.contextmanager
 def browser(width: int = 1100, height: int = 720) -> Iterator[webdriver.Chrome]:
+    with (_firefox if _GECKODRIVER else _chromium)(width, height) as driver:
+        driver.set_script_timeout(TIMEOUT_S)
+        yield driver
+
+
+def _firefox(width: int, height: int) -> webdriver.Firefox:
+    options = webdriver.FirefoxOptions()
+    options.binary_location = shutil.which("firefox") or shutil.which("firefox-esr") or ""
+    for flag in ("--headless", f"--width={width}", f"--height={height}"):
+        options.add_argument(flag)
+    return webdriver.Firefox(options=options, service=webdriver.FirefoxService(_GECKODRIVER))
+
+
+def _chromium(width: int, height: int) -> webdriver.Chrome:
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium") or ""
     # Chromium's sandbox does not work as root.
     for flag in [*_FLAGS, f"--window-size={width},{height}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]:
         options.add_argument(flag)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
-    driver.set_script_timeout(TIMEOUT_S)
-    try:
-        yield driver
-    finally:
-        driver.quit()
+    return webdriver.Chrome(options=options, service=Service(shutil.which("chromedriver")))
 
 
 def resize(driver: webdriver.Chrome, width: int, height: int, *, phone: bool) -> None:
@@ -101,8 +114,8 @@ class Page:
         self.driver.execute_script("sessionStorage.setItem('coordd-token', arguments[0])", secret)
 
     def console_errors(self) -> list[str]:
-        """Return the browser's console messages, except for failed requests."""
-        lines = [entry["message"] for entry in self.driver.get_log("browser")]
+        """Return the browser's console messages, except for failed requests. Firefox offers none."""
+        lines = [] if _GECKODRIVER else [entry["message"] for entry in self.driver.get_log("browser")]
         return [line for line in lines if "Failed to load resource" not in line]
 
 

@@ -1,15 +1,13 @@
-"""Tests the timeline view with a stubbed API.
-
-The stub's first page is empty, as if the token could not see the latest events.
-"""
+"""Tests the timeline view. The stub's first page is empty, as if the token could not see the latest events."""
 
 import json
+import re
 
 import pytest
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-from tests.e2e.ui.browser import HOSTILE, Page
+from tests.e2e.ui.browser import HOSTILE, DevCluster, Page
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -77,3 +75,64 @@ def test_timeline_pages_and_filters_by_service(page: Page) -> None:
     page.go("timeline?by=team-1")
     page.wait_for_text("check-001", "check-004", "team-1")
     assert "team-0" not in page.text()
+
+
+def _add_events(cluster: DevCluster, node: str, count: int) -> None:
+    services = ({"ID": f"{node}-{number:04}", "Service": node} for number in range(count))
+    for service in services:
+        cluster.put("/v1/catalog/register", {"Node": node, "Address": "10.0.0.9", "Service": service})
+
+
+def _reopen(page: Page, parameter: str) -> None:
+    """Open the page's address as a colleague would, once it has this parameter."""
+    wait_for(lambda: f"{parameter}=" in page.driver.current_url, f"{parameter} in the address")
+    page.open(page.driver.current_url.partition("#/")[2])
+
+
+def test_link_to_a_filtered_or_older_part_opens_those_rows(page: Page, cluster: DevCluster) -> None:
+    _add_events(cluster, "early", 1)
+    cluster.coordctl("maint", "--node", "early", "--enable", "--reason", "new disk")
+    _add_events(cluster, "busy", 700)
+    page.open("timeline")
+    page.wait_for_text("busy-0699")
+    page.driver.find_element(By.CSS_SELECTOR, "main input[type=search]").send_keys("drained")
+    page.wait_for_text("new disk")
+    _reopen(page, "filter")
+    page.wait_for_text("new disk")
+
+    page.open("timeline")
+    for shown in ("busy-0600", "busy-0500"):
+        page.wait_for_text(shown, "Show older")
+        page.click("Show older")
+    page.wait_for_text("busy-0400")
+    _add_events(cluster, "later", 150)
+    _reopen(page, "oldest")
+    page.wait_for_text("later-0149", "busy-0400")
+    assert "busy-0399" not in page.text()
+
+    row = "document.querySelector('[data-id*=busy-0450]')"
+    page.driver.execute_script(f"{row}.scrollIntoView()")
+    wait_for(lambda: "busy-045" in page.driver.current_url, "the top row in the address")
+    page.open("timeline?" + re.findall(r"\bat=[^&]+", page.driver.current_url)[0])
+    top = f"return {row}?.getBoundingClientRect().top ?? 9999"
+    wait_for(lambda: abs(page.driver.execute_script(top)) < 100, "the row at the top")
+
+    page.open("timeline?oldest=gone")
+    page.wait_for_text("no longer in the timeline", "later-0149")
+
+
+def test_filter_matches_the_times_that_are_shown(page: Page) -> None:
+    page.driver.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    page.open("timeline?service=db")
+    page.wait_for_text("registered")
+    page.open(f"timeline?service=db&filter={page.text('main time').splitlines()[0][-8:]}")
+    page.wait_for_text("registered")
+
+
+def test_failed_read_leaves_no_rows_of_the_previous_subject(page: Page) -> None:
+    page.open("timeline?service=db")
+    page.wait_for_text("registered")
+    page.driver.execute_script("fetch = async () => new Response('broken', { status: 500 })")
+    page.driver.find_element(By.CSS_SELECTOR, "main form input").send_keys("x", Keys.ENTER)
+    page.wait_for_text("broken", where="body")
+    assert "registered" not in page.text()
