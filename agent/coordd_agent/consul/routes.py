@@ -22,7 +22,7 @@ from coordd_agent.consul.events import event, timeline
 from coordd_agent.consul.host import agent
 from coordd_agent.consul.keys import kv, txn, versions
 from coordd_agent.consul.locks import locks, session
-from coordd_agent.consul.members import operator, servers
+from coordd_agent.consul.members import operator, servers, status
 from coordd_agent.consul.services import catalog, coordinate, drain, health, health_counts, query, unhealthy
 
 _DESCRIBED: tuple[Endpoint, ...] = (
@@ -45,6 +45,7 @@ _DESCRIBED: tuple[Endpoint, ...] = (
     *servers.ENDPOINTS,
     *session.ENDPOINTS,
     *snapshot.ENDPOINTS,
+    *status.ENDPOINTS,
     *timeline.ENDPOINTS,
     *unhealthy.ENDPOINTS,
     *txn.ENDPOINTS,

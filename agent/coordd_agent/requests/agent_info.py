@@ -3,12 +3,14 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import NoReturn, Protocol
+from typing import ClassVar, NamedTuple, NoReturn, Protocol
 
+from coordd.access.authorizer import Authorizer
 from coordd.errors import InvalidError
 from coordd.lru import LruCache
 from coordd.messages.client import Info, ServerInfo
 from coordd.messages.coordinate import Coordinate
+from coordd.messages.status import Replies
 from coordd_agent.access.tokens import OwnToken
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.locality import Location
@@ -19,6 +21,14 @@ from coordd_agent.requests.local_requests import LocalRequests
 
 MAX_EVENT_VERDICTS = 4096
 """Far more than the events that the servers keep, so a stored event never loses its verdict."""
+_MAX_STATUSES = 64
+
+
+class SharedStatus(NamedTuple):
+    began: float
+    authorizer: Authorizer | None
+    """The token's permissions when the reads began, if they were known."""
+    replies: asyncio.Task[Replies]
 
 
 class MetricsSource(Protocol):
@@ -44,6 +54,10 @@ class AboutAgent:
     list_former_servers: Callable[[], tuple[ServerInfo, ...]]
     event_verdicts: LruCache[bytes, bool] = field(default_factory=lambda: LruCache(MAX_EVENT_VERDICTS))
     """Whether each user event is for this host; see `consul/events/targets.py`."""
+    shared_statuses: LruCache[tuple[str, str], SharedStatus] = field(default_factory=lambda: LruCache(_MAX_STATUSES))
+    """The recent answers of `/v1/coordd/status`, by datacenter and token."""
+
+    is_remote: ClassVar[bool] = False
 
     def for_datacenter(self, remote: Datacenter) -> AboutAgent:
         return _RemoteView(self, remote)
@@ -86,9 +100,12 @@ class _RemoteView(AboutAgent):
     """The view for a request to a remote datacenter. It hides this host's state, because only that
     datacenter has authorized the caller's token."""
 
+    is_remote = True
+
     def __init__(self, agent: AboutAgent, remote: Datacenter) -> None:
         self.datacenter = remote.name
         self.node, self.here, self.datacenters = agent.node, agent.here, agent.datacenters
+        self.shared_statuses = agent.shared_statuses
         self._remote = remote
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -18,7 +18,8 @@ from coordd.messages.command import CheckDefinition, CheckStatus, FieldValue
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.durations import format_duration
 from coordd.messages.local import CheckSpec
-from coordd.services.check_kinds import IN_CONTAINER, REFUSED_CHECK, kind_of
+from coordd.messages.node_check import REFUSED_CHECK
+from coordd.services.check_kinds import IN_CONTAINER, kind_of
 from coordd.settings.passwords import mask_text
 from coordd_agent.checks.schedule import Report, expired_output
 from coordd_agent.services.registrations import NO_REGISTRATIONS, LocalCheck, LocalService, Registrations, unknown_check

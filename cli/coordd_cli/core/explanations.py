@@ -12,7 +12,7 @@ from coordd.errors import CoorddError
 from coordd.messages import drain
 from coordd.messages.client import Consistency, Info, ServerInfo
 from coordd.messages.definition import in_maintenance
-from coordd.messages.diagnosis import explain_no_leader
+from coordd.messages.diagnosis import advise_without_leader, explain_no_leader
 from coordd.messages.local import DRAINED_BY_RESTART
 from coordd.messages.query import Query
 from coordd.messages.results import CheckInfo, Trouble
@@ -167,13 +167,7 @@ def quorum_notes(servers: Sequence[ServerInfo], answers: Mapping[str, Info]) -> 
     }
     voters = [server.id in reached for server in servers if server.voter]
     missing = [server_name(server.id) for server in servers if server.id not in reached]
-    advice = "If this lasts, check the servers' logs, and the network between their Raft ports."
-    if sum(voters) <= len(voters) // 2:
-        advice = (
-            "Start the missing servers, or repair the network to them. "
-            "Only if they are lost permanently, see `coordctl operator recover --help`."
-        )
-    return [explain_no_leader(voters, missing), advice]
+    return [explain_no_leader(voters, missing), advise_without_leader(voters)]
 
 
 def _has_leader(servers: Iterable[ServerInfo], answers: Mapping[str, Info]) -> bool:

@@ -10,8 +10,9 @@ from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, Serve
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.drain import RECORD
+from coordd.messages.node_check import CONFLICT_CHECK, REFUSED_CHECK
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
-from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
+from coordd.services.check_kinds import NODE_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.core.call import Call, command
 from coordd_cli.core.explanations import drain_notes, ended_drain_notes, explain, host_notes, quorum_notes

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 _MIB = 1024 * 1024
+BACKUP_OVERDUE_S = 26 * 3600
 
 
 def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:
@@ -36,6 +37,16 @@ def explain_no_leader(voters: Sequence[bool], missing: Sequence[str]) -> str:
     needs = f"an election needs {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
     cause = f"; missing: {', '.join(missing)}" if missing else ": an election may be under way"
     return f"No leader: {needs}{cause}."
+
+
+def advise_without_leader(voters: Sequence[bool]) -> str:
+    """Return what to do about a missing leader. `voters` has whether each voter can be reached."""
+    if sum(voters) > len(voters) // 2:
+        return "If this lasts, check the servers' logs, and the network between their Raft ports."
+    return (
+        "Start the missing servers, or repair the network to them. "
+        "Only if they are lost permanently, see `coordctl operator recover --help`."
+    )
 
 
 def span(seconds: float) -> str:

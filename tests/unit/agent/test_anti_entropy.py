@@ -23,8 +23,9 @@ from coordd.messages.command import (
     SetNodeStatus,
 )
 from coordd.messages.local import CheckSpec
+from coordd.messages.node_check import CONFLICT_CHECK, REFUSED_CHECK
 from coordd.messages.query import NodeCatalog
-from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK
+from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import (
     MAX_BACKOFF_S,

@@ -7,8 +7,9 @@ import pytest
 
 from coordd.messages.client import Info, ServerInfo
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
+from coordd.messages.node_check import CONFLICT_CHECK
 from coordd.messages.query import Checks, NodeInfo, Query
-from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
+from coordd.services.check_kinds import NODE_CHECK, SCRIPTS_OFF
 from coordd.types import ServerId
 from coordd_cli.members.cluster import _agents, _cut_off, _same_addresses, _server_state
 from tests.support.state.harness import StateHarness

@@ -21,6 +21,7 @@ from coordd.messages.local import (
     SetMaintenance,
     UpdateTtlCheck,
 )
+from coordd.messages.node_check import REFUSED_CHECK
 from coordd.messages.query import (
     Catalog,
     CheckInfo,
@@ -39,7 +40,7 @@ from coordd.messages.reasons import error_of
 from coordd.messages.validation import dns_fault
 from coordd.processes.advice import shell_command
 from coordd.processes.file_access import is_file
-from coordd.services.check_kinds import REFUSED_CHECK, SETTINGS, kinds_of
+from coordd.services.check_kinds import SETTINGS, kinds_of
 from coordd.services.service import with_defaults
 from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.documents import check_document, instance_document

@@ -21,7 +21,7 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests import backups
-from coordd_agent.requests.agent_info import MAX_EVENT_VERDICTS, AboutAgent
+from coordd_agent.requests.agent_info import MAX_EVENT_VERDICTS, AboutAgent, SharedStatus
 from coordd_agent.requests.datacenters import Datacenters as JoinedDatacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local_requests import LocalRequests
@@ -98,6 +98,7 @@ class AgentStub:
     here = Location("here")
     coordinate = ORIGIN
     acl_enabled = False
+    is_remote = False
 
     @property
     def default_policy(self) -> str:
@@ -124,6 +125,7 @@ class AgentStub:
         self.acl_known.set()
         self.registry = Registry()
         self.event_verdicts = LruCache[bytes, bool](MAX_EVENT_VERDICTS)
+        self.shared_statuses = LruCache[tuple[str, str], SharedStatus](8)
         node = LocalNode(self.node, self.address, self.node_id)
         runner = CheckRunner(self.registry, CheckSettings(), spawn, client, self.node)
         syncer = _CountingAntiEntropy(node, self.registry, client, SyncSettings(), AgentRun("run1"))

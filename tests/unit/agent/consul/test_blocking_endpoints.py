@@ -101,6 +101,7 @@ ALWAYS_EMPTY = {"/v1/catalog/gateway-services/{gateway}", "/v1/health/ingress/{s
 NOT_BLOCKING = {
     *("/v1/acl/templated-policies", "/v1/acl/templated-policy/name/{name*}"),
     *("/v1/coordd/datacenters", "/v1/coordd/http_sd", "/v1/coordd/keys/count", "/v1/coordd/servers"),
+    "/v1/coordd/status",
     *(f"/v1/operator/{path}" for path in ("raft/configuration", "usage")),
     *(f"/v1/operator/autopilot/{path}" for path in ("configuration", "health", "state")),
     *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),

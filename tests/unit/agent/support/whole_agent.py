@@ -3,8 +3,9 @@
 from typing import Any
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages.node_check import REFUSED_CHECK
 from coordd.messages.query import Catalog, NodeCatalog
-from coordd.services.check_kinds import NODE_CHECK, REFUSED_CHECK
+from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.settings import SyncSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost

@@ -1,0 +1,110 @@
+"""/v1/coordd/status: every problem of the cluster in one list (`coordd/messages/status.py`)."""
+
+import asyncio
+import time
+from collections.abc import Awaitable
+from functools import partial
+
+import msgspec
+
+from coordd.access.authorizer import Authorizer
+from coordd.errors import CoorddError, DeniedError, TimedOutError
+from coordd.messages.client import (
+    ClusterHealth,
+    HealthRequest,
+    Info,
+    InfoRequest,
+    Read,
+    ReadResult,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+)
+from coordd.messages.status import MARKS, SEE_PROBLEM, TIMEOUT_S, UNHEALTHY, Replies, ServerReplies, diagnose
+from coordd_agent.consul.endpoint import Answer, Endpoint, Request
+from coordd_agent.consul.metrics import SERVER_S
+from coordd_agent.consul.replies import acl_filter_headers
+from coordd_agent.requests.agent_info import SharedStatus
+
+SHARED_S = 5.0
+"""How long requests with the same token share an answer."""
+_AUTHORIZE_S = 0.3
+
+
+async def _status(request: Request) -> Answer:
+    shared = await _shared(request)
+    replies = await asyncio.shield(shared.replies)
+    status = diagnose(replies, time.time())
+    status = msgspec.structs.replace(status, age_seconds=status.age_seconds + int(time.monotonic() - shared.began))
+    return Answer(
+        msgspec.to_builtins(status),
+        headers=acl_filter_headers(replies.is_filtered, request.token),
+        size=sum(len(item.name) + len(item.text) for item in status.items),
+    )
+
+
+async def _shared(request: Request) -> SharedStatus:
+    """Return recent or running reads with the same permissions, or start new ones. Raises: DeniedError."""
+    outcome = await _within(_AUTHORIZE_S, request.cluster.authorizer())
+    if isinstance(outcome, DeniedError):
+        raise outcome
+    authorizer = None if isinstance(outcome, CoorddError) else outcome
+    cache, key, now = request.agent.shared_statuses, (request.agent.datacenter, request.cluster.token), time.monotonic()
+    shared = cache.get(key)
+    if shared is None or now - shared.began >= SHARED_S or shared.authorizer is not authorizer:
+        cache.put(key, shared := SharedStatus(now, authorizer, asyncio.create_task(_collect(request))))
+    return shared
+
+
+async def _within[T](seconds: float, reply: Awaitable[T]) -> T | CoorddError:
+    """Return the reply, or the error in its place."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await reply
+    except CoorddError as error:
+        return error
+    except TimeoutError:
+        return TimedOutError("no server answered in time")
+
+
+async def _collect(request: Request) -> Replies:
+    ask, in_time = request.cluster.ask, partial(_within, TIMEOUT_S)
+    request.cluster.allow(TIMEOUT_S + 0.1)  # a read continues after its caller is cancelled
+    servers = asyncio.gather(*(_ask_server(request, server) for server in request.agent.expected_servers))
+    listed, health, unhealthy, marks, authorizer = await asyncio.gather(
+        in_time(ask(ServersRequest(), Servers)),
+        in_time(ask(HealthRequest(), ClusterHealth)),
+        in_time(ask(Read(UNHEALTHY, "stale"), ReadResult)),
+        in_time(ask(Read(MARKS, "stale"), ReadResult)),
+        in_time(request.cluster.authorizer()),
+    )
+    problem = "" if isinstance(authorizer, CoorddError) else _local_problem(request, authorizer)
+    return Replies(listed, await servers, health, unhealthy, marks, request.agent.node, problem)
+
+
+async def _ask_server(request: Request, server: ServerInfo) -> ServerReplies:
+    listed, info = await asyncio.gather(
+        _within(SERVER_S, request.cluster.ask(ServersRequest(), Servers, server.client_address)),
+        _within(SERVER_S, request.cluster.ask(InfoRequest(), Info, server.client_address)),
+    )
+    return ServerReplies(server, listed, info)
+
+
+def _local_problem(request: Request, authorizer: Authorizer) -> str:
+    """Return as much of this agent's problem as the token may read."""
+    if request.agent.is_remote or not (problem := str(request.agent.metrics().get("problem", ""))):
+        return ""
+    if authorizer.allows("agent", request.agent.node, "read"):
+        return problem
+    return f"has a problem; {SEE_PROBLEM}" if authorizer.allows("node", request.agent.node, "read") else ""
+
+
+ENDPOINTS = (
+    Endpoint(
+        "GET",
+        "/v1/coordd/status",
+        _status,
+        "Every problem of servers, nodes, services, agents and backups",
+        cache="none",
+    ),
+)

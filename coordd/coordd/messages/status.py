@@ -1,0 +1,266 @@
+"""Turns the replies of a cluster into the rows of `coordctl status` and `/v1/coordd/status`. Pure.
+
+The command and the agent send the same requests concurrently, and keep each reply or error in
+`Replies`. A read that failed, was filtered or is outdated gives a row of the level `unknown`, so a
+status with nothing but notes proves that the cluster is healthy.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple, TypeAlias, get_args
+
+import msgspec
+
+from coordd.errors import CoorddError, DeniedError
+from coordd.messages import drain, reasons
+from coordd.messages.client import ClusterHealth, Info, ReadResult, ServerInfo, Servers
+from coordd.messages.diagnosis import BACKUP_OVERDUE_S, advise_without_leader, explain_no_leader, problems_of, span
+from coordd.messages.node_check import AGENT_STOPPED, CONFLICT_CHECK, PROBLEM_CHECK, REFUSED_CHECK
+from coordd.messages.query import Checks, ListChecks, ListServices, ServiceNames
+from coordd.messages.results import MAX_REASON, CheckInfo, Trouble, Troubles
+from coordd.messages.server_health import CURRENT_S, Problem
+from coordd.types import server_name
+
+Level: TypeAlias = Literal["problem", "unknown", "note"]
+Kind: TypeAlias = Literal["cluster", "server", "node", "service", "agent", "backup"]
+
+UNHEALTHY = ListServices(troubles=True)
+MARKS = ListChecks(ids=(PROBLEM_CHECK, CONFLICT_CHECK, REFUSED_CHECK, drain.RECORD))
+TIMEOUT_S = 2.5
+"""The deadline of all requests. Without a leader, a server never confirms a denial."""
+MAX_ROWS = 1_000
+"""The maximum number of rows of each kind."""
+SEE_PROBLEM = "see `coordctl info problem` there"
+_MAX_OUTPUT = 400
+
+
+class Item(msgspec.Struct, frozen=True, rename="pascal"):
+    level: Level
+    kind: Kind
+    name: str
+    text: str
+
+
+class Status(msgspec.Struct, frozen=True, rename="pascal"):
+    items: tuple[Item, ...]
+    """Problems come first, and notes last."""
+    omitted: int
+    backup_age_seconds: int | None
+    """None if there is no backup, or if that is unknown."""
+    age_seconds: int
+    """The age of the oldest data."""
+
+    @property
+    def has_leader(self) -> bool:
+        return all((item.level, item.kind, item.name) != ("problem", "cluster", "") for item in self.items)
+
+    def limited(self, rows: int) -> Status:
+        """Return the status with at most this many rows of each kind."""
+        counts, kept = Counter[str](), []
+        for item in self.items:
+            counts[item.kind] += 1
+            if counts[item.kind] <= rows:
+                kept.append(item)
+        return msgspec.structs.replace(self, items=tuple(kept), omitted=self.omitted + len(self.items) - len(kept))
+
+
+class ServerReplies(NamedTuple):
+    """The replies of one server to requests that were addressed to it."""
+
+    server: ServerInfo
+    listed: Servers | CoorddError
+    info: Info | CoorddError
+
+
+class Replies(NamedTuple):
+    listed: Servers | CoorddError
+    """The list of any server."""
+    servers: Sequence[ServerReplies]
+    health: ClusterHealth | CoorddError
+    unhealthy: ReadResult | CoorddError
+    """A stale read of `UNHEALTHY`."""
+    marks: ReadResult | CoorddError
+    """A stale read of `MARKS`."""
+    local_node: str = ""
+    local_problem: str = ""
+    """The problem of the agent that was asked, which may be unable to publish it."""
+
+    @property
+    def denials(self) -> list[DeniedError]:
+        replies = (self.health, self.unhealthy, self.marks, *(own.info for own in self.servers))
+        return [reply for reply in replies if isinstance(reply, DeniedError)]
+
+    @property
+    def reads(self) -> list[ReadResult]:
+        return [read for read in (self.unhealthy, self.marks) if isinstance(read, ReadResult)]
+
+    @property
+    def is_filtered(self) -> bool:
+        return bool(self.denials) or any(read.filtered for read in self.reads)
+
+
+def diagnose(replies: Replies, now: float) -> Status:
+    """Return the status at the Unix time `now`. Raises: DeniedError if the token is unknown."""
+    if unknown := next((error for error in replies.denials if error.reason == reasons.UNKNOWN_TOKEN), None):
+        raise unknown
+    marks = _marks(replies.marks)
+    backup, backup_age = _backup(replies)
+    items = [*_cluster(replies), *_gaps(replies), *_catalog(replies, marks, now), *_agents(replies, marks), *backup]
+    items.sort(key=lambda item: (get_args(Level).index(item.level), get_args(Kind).index(item.kind)))
+    age_ms = max([0, *(read.age_ms for read in replies.reads)])
+    return Status(tuple(items), 0, backup_age, age_ms // 1000).limited(MAX_ROWS)
+
+
+# --- servers ----------------------------------------------------------------------------------------------------------
+
+
+def _cluster(replies: Replies) -> Iterator[Item]:
+    lists = [reply for reply in (replies.listed, *(own.listed for own in replies.servers)) if type(reply) is Servers]
+    if not lists:
+        yield Item("problem", "cluster", "", "No server answers: check that they run, and the network to them.")
+        return
+    newest = max(lists, key=lambda listed: (listed.index, listed.status_index))
+    if not any(listed.cluster_id for listed in lists):
+        yield Item("problem", "cluster", "", "No leader: the cluster has not been bootstrapped yet.")
+        return
+    own_problems = list(_own_problems(replies.servers))
+    if type(replies.health) is ClusterHealth or any(server.leader for listed in lists for server in listed.servers):
+        yield from _with_leader(newest.servers, replies)
+    else:
+        yield from _without_leader(newest.servers, replies)
+    yield from own_problems
+    if type(replies.health) is ClusterHealth:
+        shown = {f"{item.name}: {item.text}" for item in own_problems}
+        yield from (Item("note", "cluster", "", text) for text in replies.health.advice if text not in shown)
+        for group in replies.health.groups:
+            if not group.leader:
+                yield Item("problem", "cluster", group.name, "this Raft group has no leader")
+
+
+def _figures(own: ServerReplies) -> Mapping[str, str | int | float | bool]:
+    return own.info.figures if type(own.info) is Info and own.info.is_from(own.server) else {}
+
+
+def _own_problems(servers: Iterable[ServerReplies]) -> Iterator[Item]:
+    for own in servers:
+        name = server_name(own.server.id)
+        for text in problems_of(name, _figures(own)):
+            yield Item("problem", "server", name, text.removeprefix(f"{name}: "))
+
+
+def _with_leader(servers: Sequence[ServerInfo], replies: Replies) -> Iterator[Item]:
+    """Judge each server by its replicated status, which an election does not change."""
+    health = replies.health if type(replies.health) is ClusterHealth else None
+    causes = {row.id: row.problem for row in health.servers} if health else {}
+    is_denied = any(isinstance(reply, DeniedError) for reply in (replies.health, *(o.info for o in replies.servers)))
+    if is_denied:
+        yield Item("unknown", "server", "", "only the servers' statuses are known: the token lacks operator:read")
+    elif health is None:
+        yield Item("unknown", "cluster", "", f"the leader's report can't be read: {replies.health}")
+    answered = {own.server.public_key for own in replies.servers if _figures(own)}
+    for server in servers:
+        name = server_name(server.id)
+        if server.status != "passing":
+            text = causes.get(server.id) or (Problem.SILENT.value if server.status == "critical" else "is not healthy")
+            if server.voter and health is not None and not health.failure_tolerance:
+                text += "; no further voter may fail"
+            yield Item("problem", "server", name, text)
+        elif server.public_key not in answered and not is_denied:
+            yield Item("unknown", "server", name, f"does not answer this host at {server.client_address}")
+
+
+def _without_leader(servers: Sequence[ServerInfo], replies: Replies) -> Iterator[Item]:
+    answers = {own.server.public_key: own for own in replies.servers}
+    missing = {server.id: text for server in servers if (text := _absence(server, answers.get(server.public_key)))}
+    if len(missing) == len(servers) and not any(type(own.listed) is Servers for own in replies.servers):
+        yield Item("problem", "cluster", "", "No leader is known, and this host reaches no server directly.")
+        return
+    voters = [server.id not in missing for server in servers if server.voter]
+    explanation = explain_no_leader(voters, [server_name(server) for server in missing])
+    yield Item("problem", "cluster", "", f"{explanation} {advise_without_leader(voters)}")
+    yield from (Item("problem", "server", server_name(server), text) for server, text in missing.items())
+
+
+def _absence(server: ServerInfo, own: ServerReplies | None) -> str:
+    """Return why a server can't take part in an election, or ""."""
+    if own is None or type(own.listed) is not Servers:
+        return f"does not answer at {server.client_address}"
+    if not own.listed.cluster_id or _figures(own).get("server", server.id) != server.id:
+        return "is running without its data"
+    return ""
+
+
+def _backup(replies: Replies) -> tuple[list[Item], int | None]:
+    """Return the row of the last backup, and its age. The server with the newest state decides."""
+    reports = [figures for own in replies.servers if "backup_age_seconds" in (figures := _figures(own))]
+    if not reports:
+        cause = "the token lacks operator:read" if replies.denials else "no server has reported it"
+        return [Item("unknown", "backup", "", f"its age is unknown: {cause}")], None
+    newest = max(reports, key=lambda figures: int(figures.get("applied_index", 0)))
+    age = int(newest["backup_age_seconds"])
+    level: Level = "problem" if age > BACKUP_OVERDUE_S else "note"
+    if not newest.get("has_backup"):
+        return [Item(level, "backup", "", "none yet; run `coordctl setup backups` on one server")], None
+    advice = "; check the jobs that save and copy backups" if level == "problem" else ""
+    return [Item(level, "backup", "", f"{span(age)} ago{advice}")], age
+
+
+# --- the catalog ------------------------------------------------------------------------------------------------------
+
+
+def _gaps(replies: Replies) -> Iterator[Item]:
+    """Yield a row for each reason why rows of the catalog may be missing."""
+    if isinstance(replies.unhealthy, CoorddError):
+        yield Item("unknown", "service", "", f"the health of nodes and services can't be read: {replies.unhealthy}")
+    if isinstance(replies.marks, CoorddError):
+        yield Item("unknown", "agent", "", f"the agents' problems can't be read: {replies.marks}")
+    if any(read.filtered for read in replies.reads):
+        yield Item("unknown", "service", "", "rows may be missing: the token may not read all nodes and services")
+    if outdated := [read.age_ms for read in replies.reads if not 0 <= read.age_ms <= CURRENT_S * 1000]:
+        age = "of unknown age" if min(outdated) < 0 else f"{span(max(outdated) / 1000)} old"
+        yield Item("unknown", "cluster", "", f"the rows of nodes, services and agents are {age}")
+
+
+def _marks(read: ReadResult | CoorddError) -> Sequence[CheckInfo]:
+    return read.value.checks if isinstance(read, ReadResult) and isinstance(read.value, Checks) else ()
+
+
+def _catalog(replies: Replies, marks: Sequence[CheckInfo], now: float) -> Iterator[Item]:
+    names = replies.unhealthy.value if isinstance(replies.unhealthy, ReadResult) else None
+    unhealthy = (names.troubles if isinstance(names, ServiceNames) else None) or Troubles()
+    drains = {mark.node: mark.check.notes[:MAX_REASON] for mark in marks if drain.is_record(mark.check)}
+    yield from (_node(node, drains.get(node.name), now) for node in unhealthy.nodes)
+    for service in sorted(unhealthy.services, key=lambda row: (row.serving > 0, row.serving == row.instances)):
+        yield _service(service, now)
+
+
+def _node(node: Trouble, drain_reason: str | None, now: float) -> Item:
+    """Return a node's row. Maintenance outranks a failure, so a drained host that is down is a note."""
+    lasted = _lasted(node, now)
+    if drain_reason is not None:
+        return Item("note", "node", node.name, f"is drained{lasted} ({drain_reason or 'no reason given'})")
+    if node.status != "maintenance":
+        state = "is critical" if node.status == "critical" else "has a warning"
+        return Item("problem", "node", node.name, state + lasted)
+    if node.reason == AGENT_STOPPED:  # no operator has asked for this maintenance
+        return Item("problem", "node", node.name, f"its agent is stopped{lasted}")
+    return Item("note", "node", node.name, f"is in maintenance{lasted} ({node.reason or 'no reason given'})")
+
+
+def _service(service: Trouble, now: float) -> Item:
+    text = f"{service.serving} of {service.instances} up"
+    text += ", with warnings" if service.serving == service.instances else ""
+    text += _lasted(service, now) + (f" (maintenance: {service.reason})" if service.reason else "")
+    is_planned = service.status == "maintenance" and service.serving > 0
+    return Item("note" if is_planned else "problem", "service", service.name, text)
+
+
+def _lasted(row: Trouble, now: float) -> str:
+    return f" for {span(max(0.0, now - row.since / 1e9))}" if row.since else ""
+
+
+def _agents(replies: Replies, marks: Sequence[CheckInfo]) -> Iterator[Item]:
+    published = [mark for mark in marks if mark.check.id != drain.RECORD]
+    if replies.local_problem and all(mark.node != replies.local_node for mark in published):
+        yield Item("problem", "agent", replies.local_node, replies.local_problem)
+    yield from (Item("problem", "agent", mark.node, mark.check.output[:_MAX_OUTPUT]) for mark in published)
