@@ -62,6 +62,7 @@ from coordd_agent.services.check_log import CheckLog
 from coordd_agent.services.consul_paths import ConsulPaths
 from coordd_agent.services.identity import Configured, Identity, Saved, decide
 from coordd_agent.services.persistence import Persistence, fresh_values
+from coordd_agent.services.problem import publish_problems
 from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
@@ -414,6 +415,9 @@ class Agent:
                 lambda: self._heartbeats.last_reply.agents,
             ).run(),
             self._sweep(),
+            publish_problems(
+                self._metrics.cause_to_publish, lambda: self._heartbeats.slowdown, self._registry.report_problem
+            ),
             self._join(),
         ):
             self._start(forever)

@@ -24,7 +24,9 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.runtime.internal_errors import INTERNAL_ERRORS
 from coordd_agent.runtime.limits import REFUSALS
 from coordd_agent.services.consul_paths import ConsulPaths
+from coordd_agent.services.problem import Cause
 from coordd_agent.services.registry import Registry
+from coordd_agent.services.restarts import remedy
 from coordd_agent.services.unused_definitions import UnusedDefinitions
 from coordd_agent.settings import DnsSettings
 from coordd_agent.views.dns_pins import DnsPins
@@ -87,10 +89,9 @@ class Metrics:
 
     @property
     def _rejected_files(self) -> str:
-        """Return a message if service files are rejected or have no effect, or "". It omits the errors
-        of rejected files, which may quote secrets."""
+        """Return a message if service files are rejected, or "". It omits their errors, which may quote secrets."""
         if not (files := self.registry.registered.files.rejected):
-            return self.unused.problem(self.registry.registered)
+            return ""
         more = f" and {len(files) - 1} more" if len(files) > 1 else ""
         return f"rejected in services_dir: {files[0]}{more}; `coordctl reload` shows why"
 
@@ -100,13 +101,40 @@ class Metrics:
         return next((f"DNS can't read {_name(query)}: {error}" for query, error in failures), "")
 
     @property
+    def _failed_restart(self) -> str:
+        failed = (row for row in self.registry.registered.restarts.values() if row.phase == "failed")
+        return next((f"the restart of {row.service_id} has failed: {remedy(row.service_id)}" for row in failed), "")
+
+    def _problems(self) -> dict[Cause, str]:
+        """Return the message of each present problem. An earlier one may be the cause of a later one."""
+        messages = {
+            Cause.CATALOG: self.anti_entropy.problem,
+            Cause.UNWRITABLE: self.unwritable.problem if self.unwritable is not None else "",
+            Cause.DNS_DENIED: self.dns_pins.problem,
+            Cause.DNS_FAILED: self._failed_view,
+            Cause.DETOUR: self._detour,
+            Cause.JOIN: self.join_check.problem,
+            Cause.REJECTED_FILE: self._rejected_files,
+            Cause.UNUSED_DEFINITION: self.unused.problem(self.registry.registered),
+            Cause.CONSUL_FILE: self.consul_paths.problem,
+            Cause.LISTENER: self.listener_problem,
+            Cause.RESTART: self._failed_restart,
+        }
+        return {cause: message for cause, message in messages.items() if message}
+
+    @property
     def _problem(self) -> str:
         """Return the problem that is most likely the cause of any others, or ""."""
-        admission = self.guard.problem or self._enrolment_problem
-        catalog = self.anti_entropy.problem or (self.unwritable.problem if self.unwritable is not None else "")
-        servers = self.dns_pins.problem or self._failed_view or self._detour or self.join_check.problem
-        files = self._rejected_files or self.consul_paths.problem
-        return admission or catalog or servers or files or self.listener_problem
+        return self.guard.problem or self._enrolment_problem or next(iter(self._problems().values()), "")
+
+    def cause_to_publish(self) -> Cause | None:
+        """Return the first problem that no other check reports, and that is not the inability to write.
+        Otherwise every agent would publish an outage just after its end."""
+        syncer, problems = self.anti_entropy, self._problems()
+        if syncer.is_stalled or syncer.has_conflict or not syncer.was_claimed or self.registry.has_refused_services:
+            problems.pop(Cause.CATALOG, None)
+        problems.pop(Cause.REJECTED_FILE, None)  # the registry publishes and withdraws it at once
+        return next(iter(problems), None)
 
     def info(self) -> Info:
         now = time.monotonic()

@@ -66,6 +66,7 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         ),
     },
     "Cluster": {
+        "status": Entry("members.status.status", "Show every problem of servers, nodes, services, agents and backups."),
         "members": Entry(
             "members.cluster.members",
             "List servers and agents with their state, including the servers of Raft groups. Each server is probed "

@@ -39,7 +39,7 @@ app = typer.Typer(
     All commands have the options below, before or after the command's name.""",
     epilog="""Exit codes: 0 ok, 1 error, 2 usage, 3 not found, 4 denied, 5 no leader, 6 lock lost, 7 outcome unknown,
     8 keys differ (kv sync), 9 not now (can-stop, add-peer), 10 too few voters (can-stop), 11 success not recorded
-    (lock --once), 124 timed out.
+    (lock --once), 12 a problem (status), 124 timed out.
 
     Settings are taken from the first place that names them: an option, the environment (COORD_AGENT, COORD_HTTP,
     COORD_SERVERS, COORD_TOKEN, COORD_TOKEN_FILE, COORD_OUTPUT, COORD_TIMEOUT_S, COORD_CONSISTENCY, COORD_DATACENTER,

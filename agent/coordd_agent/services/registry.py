@@ -18,10 +18,11 @@ from coordd.messages.command import CheckDefinition, CheckStatus, FieldValue
 from coordd.messages.definition import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from coordd.messages.durations import format_duration
 from coordd.messages.local import CheckSpec
-from coordd.messages.node_check import REFUSED_CHECK
+from coordd.messages.node_check import PROBLEM_CHECK, REFUSED_CHECK
 from coordd.services.check_kinds import IN_CONTAINER, kind_of
 from coordd.settings.passwords import mask_text
 from coordd_agent.checks.schedule import Report, expired_output
+from coordd_agent.services.problem import Cause, problem_check
 from coordd_agent.services.registrations import NO_REGISTRATIONS, LocalCheck, LocalService, Registrations, unknown_check
 from coordd_agent.services.restarts import ticket_of
 
@@ -89,6 +90,7 @@ class Registry:
         them."""
         self._adopted = asyncio.Event()
         self._refused = 0
+        self._problem: Cause | None = None
         self._on_change = on_change
         self._on_result = on_result
         self._on_status = on_status
@@ -258,7 +260,18 @@ class Registry:
         checks |= {ticket.id: ticket for ticket in map(ticket_of, self.registered.restarts.values())}
         if self._refused:
             checks[REFUSED_CHECK] = _refused_check(self._refused)
+        if cause := Cause.REJECTED_FILE if self.registered.files.rejected else self._problem:
+            checks[PROBLEM_CHECK] = problem_check(cause)
         return checks
+
+    def report_problem(self, cause: Cause | None) -> None:
+        """Set the agent's lasting problem. A rejected file is published without this call."""
+        self._problem = cause
+        self._on_change(frozenset())
+
+    @property
+    def has_refused_services(self) -> bool:
+        return self._refused > 0
 
     def report_refused(self, services: int) -> bool:
         """Set how many services the catalog has rejected, and return whether the number changed."""

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from coordd.client import Client
+    from coordd.client.connections.http_base import HttpAgent
     from coordd.client.http_client import HttpClient, Tls
 
 
@@ -82,6 +83,17 @@ class Link:
         if self._resolved.over_http:
             return f"the agent at {self.client.agent}"
         return "the cluster" if self._resolved.direct else f"the agent at {_agent_socket(self._resolved)}"
+
+    @property
+    def is_over_http(self) -> bool:
+        return self._resolved.over_http
+
+    def http_agent(self) -> HttpAgent:
+        """Return the agent's HTTP address and credentials, for a request that the library does not have."""
+        from coordd.client.connections.http_base import HttpAgent
+
+        given = self._resolved.settings
+        return HttpAgent(self._resolved.http_address(), self._resolved.read_token(), tls_of(given), given.http_auth, "")
 
     def agent_has_started(self) -> bool:
         """Return whether the agent's socket accepts connections, or belongs to another user."""
@@ -205,6 +217,22 @@ class Link:
         """Send a request to one server, bypassing the agent, with a short timeout."""
         with self._direct([server], SERVER_TIMEOUT_S) as direct:
             return request_types.expect(direct.ask(request_types.request(body, None, server.client_address)), kind)
+
+    def ask_each[T](
+        self, servers: Sequence[ServerInfo], body: Body, kind: type[T]
+    ) -> dict[ServerInfo, T | CoorddError]:
+        """Like `ask_server` for all servers concurrently, but return errors in place of replies."""
+        if not servers:
+            return {}
+        replies: dict[ServerInfo, T | CoorddError] = {}
+        with self._direct(servers, SERVER_TIMEOUT_S) as direct:
+            pending = [direct.start(request_types.request(body, None, server.client_address)) for server in servers]
+            for server, reply in zip(servers, pending, strict=True):
+                try:
+                    replies[server] = request_types.expect(reply.result(), kind)
+                except CoorddError as error:
+                    replies[server] = error
+        return replies
 
     def ask_servers(self, servers: Sequence[ServerInfo], *, probe: bool = False) -> dict[str, Info]:
         """Fetch the status of all servers concurrently. Return the replies by public key, omitting

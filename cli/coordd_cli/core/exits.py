@@ -32,6 +32,7 @@ class ExitCode(IntEnum):
     NOT_NOW = 9
     NO_REDUNDANCY = 10
     NOT_RECORDED = 11
+    PROBLEM = 12
     TIMED_OUT = 124
 
 

@@ -40,6 +40,7 @@ _COLOURS = {
     "alive": _GREEN,
     "warning": _YELLOW,
     "leaving": _YELLOW,
+    "problem": _RED,
     **dict.fromkeys(("critical", "failed", "unreachable", "data lost"), _RED),
 }
 _COMMAND = re.compile(r"(?:^|(?<=: ))(?:coordctl|systemctl) .*")

@@ -276,9 +276,14 @@ class GroupServers(NamedTuple):
     answers: dict[str, Info]
 
 
-def groups_beside(call: Call, first: Sequence[ServerInfo], answers: Mapping[str, Info]) -> list[GroupServers]:
-    """Return the servers of all groups, or nothing if no server of the root cluster can report
-    them."""
+def groups_beside(
+    call: Call,
+    first: Sequence[ServerInfo],
+    answers: Mapping[str, Info],
+    ask_servers: Callable[[Sequence[ServerInfo]], dict[str, Info]],
+) -> list[GroupServers]:
+    """Return the servers of all groups with their answers to `ask_servers`, or nothing if no server of the
+    root cluster can report them."""
     if not answers:
         return []
     timeout = min(SERVER_TIMEOUT_S, call.settings.timeout_s)
@@ -293,7 +298,7 @@ def groups_beside(call: Call, first: Sequence[ServerInfo], answers: Mapping[str,
         servers = servers_of(group, first)
         with suppress(RequestError):
             servers = Side(call, group.name, first=False).servers(timeout).servers or servers
-        group_servers.append(GroupServers(group.name, servers, call.link.ask_servers(servers)))
+        group_servers.append(GroupServers(group.name, servers, ask_servers(servers)))
     return group_servers
 
 

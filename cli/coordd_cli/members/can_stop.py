@@ -6,6 +6,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -14,12 +15,14 @@ import typer
 from coordd.errors import (
     BusyError,
     ConfigError,
+    CoorddError,
     NoLeaderError,
     NotFoundError,
     NotLeaderError,
     TimedOutError,
     TransportError,
 )
+from coordd.messages import reasons
 from coordd.messages.client import ClusterHealth, HealthRequest, Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.settings.config import read_toml
 from coordd.types import ServerId, server_name
@@ -31,6 +34,7 @@ from coordd_cli.members.stop_rules import SAMPLE_INTERVAL_S, Figures, Sample, St
 
 SERVER_FILE = Path("/etc/coordd/server.toml")
 _TRANSIENT = (BusyError, NoLeaderError, NotLeaderError, TimedOutError, TransportError)
+_PROGRESS = ServersRequest(progress=True)
 _OUTCOMES = {
     "yes": ("may be stopped", ExitCode.OK),
     "not-now": ("may not be stopped now", ExitCode.NOT_NOW),
@@ -88,14 +92,28 @@ def _sample_all(call: Call, listed: Servers) -> dict[str, Sample]:
 
     if not listed.cluster_id:
         raise NoLeaderError("the server that was asked belongs to no cluster yet")
-    answers = call.link.ask_servers(listed.servers)
+    answers = _ask_servers(call, listed.servers)
     samples = {"": (root := _sample(call, listed.servers, answers))}
     if root.health is not None and root.health.groups:
         samples |= {group.name: Sample((), {}) for group in root.health.groups}  # unless it is found below
-        for group in groups_beside(call, listed.servers, answers):
+        for group in groups_beside(call, listed.servers, answers, partial(_ask_servers, call)):
             if group.name in samples:
                 samples[group.name] = _sample(call, group.servers, group.answers)
     return samples
+
+
+def _ask_servers(call: Call, servers: Sequence[ServerInfo]) -> dict[str, Info]:
+    """Return the progress of each server that answers, by public key. That needs no permission, but during a
+    rolling upgrade a server of 0.9 reports it only among its metrics, which need operator:read."""
+    answers, older = {}, []
+    for server, reply in call.link.ask_each(servers, _PROGRESS, Servers).items():
+        if isinstance(reply, CoorddError):
+            older += [server] if getattr(reply, "reason", "") == reasons.PEER_TOO_OLD else []
+        elif not reply.figures:
+            older.append(server)
+        elif (info := Info(reply.figures)).is_from(server):
+            answers[server.public_key] = info
+    return answers | call.link.ask_servers(older)
 
 
 def _sample(call: Call, servers: Sequence[ServerInfo], answers: Mapping[str, Info]) -> Sample:
@@ -110,8 +128,8 @@ def _sample(call: Call, servers: Sequence[ServerInfo], answers: Mapping[str, Inf
     leaders = [server for server in servers if figures.get(server.public_key, {}).get("role") == "leader"]
     if leader := max(leaders, key=lambda server: int(figures[server.public_key]["term"]), default=None):
         with suppress(*_TRANSIENT):
-            health = call.link.ask_server(leader, HealthRequest(), ClusterHealth)
-            listed = call.link.ask_server(leader, ServersRequest(), Servers)
+            listed = call.link.ask_server(leader, _PROGRESS, Servers)
+            health = listed.health if listed.figures else call.link.ask_server(leader, HealthRequest(), ClusterHealth)
             return Sample(listed.servers, _by_id(listed.servers, figures), health, listed.index)
     return Sample(tuple(servers), _by_id(servers, figures))
 

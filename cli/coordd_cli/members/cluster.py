@@ -10,7 +10,6 @@ from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, Serve
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.drain import RECORD
-from coordd.messages.node_check import CONFLICT_CHECK, REFUSED_CHECK
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
 from coordd.services.check_kinds import NODE_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
@@ -104,7 +103,7 @@ def members(call: Call) -> None:
     except RequestError as error:
         # Print the servers all the same: the user may want to know why there is no leader.
         call.render.note(f"no agents are listed: {error}")
-    groups = groups_beside(call, servers, answers)
+    groups = groups_beside(call, servers, answers, call.link.ask_servers)
     for group in groups:
         rows += _server_rows(group.servers, group.answers, group.name)
     columns = ["name", "kind", "address", "state", "role", "version"]
@@ -167,14 +166,9 @@ def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
 
 def _agents(call: Call) -> list[dict[str, str]]:
     catalog_nodes = call.link.read(ListNodes(), Nodes, "stale").nodes
-    checks = call.link.read(ListChecks(ids=(NODE_CHECK, CONFLICT_CHECK, REFUSED_CHECK, RECORD)), Checks, "stale")
+    checks = call.link.read(ListChecks(ids=(NODE_CHECK, RECORD)), Checks, "stale")
     if drains := drain_notes(checks.checks):
         explain(call, drains)
-    for entry in checks.checks:
-        if entry.check.id == CONFLICT_CHECK:
-            call.render.note(entry.check.output)
-        elif entry.check.id == REFUSED_CHECK:
-            call.render.note(f"{entry.node}: {entry.check.output}")
     for entry in call.link.read(ListChecks(output=SCRIPTS_OFF), Checks, "stale").checks:
         if entry.check.output == SCRIPTS_OFF:
             call.render.note(f"{entry.node}: check {entry.check.id} is not run: {SCRIPTS_OFF}")

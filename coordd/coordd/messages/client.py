@@ -158,6 +158,8 @@ class ServersRequest(Wire, frozen=True, tag="sv"):
     watch: bool = False
     """Send the list again whenever the members or the leader change, as a reply with the id
     `PUSHED`."""
+    progress: bool = False
+    """Fill in `Servers.figures` and `Servers.health` too."""
 
 
 class InfoRequest(Wire, frozen=True, tag="if"):
@@ -498,6 +500,10 @@ class Servers(Wire, frozen=True, tag="sl"):
     """The index of the last change of a server's status."""
     datacenter: str = ""
     """The agent's name for the datacenter, in a reply over HTTP. It may differ from `cluster_name`."""
+    figures: dict[str, str | int | float | bool] = {}
+    """The few metrics of the answering server that `can-stop` needs. A server of 0.9 sends none."""
+    health: ClusterHealth | None = None
+    """From a leader, the part of its report that `can-stop` needs."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these

@@ -260,7 +260,7 @@ def _lasted(row: Trouble, now: float) -> str:
 
 
 def _agents(replies: Replies, marks: Sequence[CheckInfo]) -> Iterator[Item]:
-    published = [mark for mark in marks if mark.check.id != drain.RECORD]
+    published = [mark for mark in marks if mark.check.type == "agent"]
     if replies.local_problem and all(mark.node != replies.local_node for mark in published):
         yield Item("problem", "agent", replies.local_node, replies.local_problem)
     yield from (Item("problem", "agent", mark.node, mark.check.output[:_MAX_OUTPUT]) for mark in published)

@@ -53,17 +53,13 @@ def test_dead_server_without_an_agent(tmp_path: Path) -> None:
             assert coordctl(cluster, *CAN_STOP, alive[0], "--wait", "1h").returncode == 10
 
 
-def test_can_stop_needs_only_operator_read(tmp_path: Path) -> None:
+def test_can_stop_needs_no_permission(tmp_path: Path) -> None:
     with GroupCluster(tmp_path / "cluster", 3) as cluster:
         cluster.bootstrap()
         cluster.add_group("metrics")
         cluster.wait_for_group("metrics")
-        root, reader = tmp_path / "root.token", tmp_path / "reader.token"
-        root.write_text(json.loads(run_coordctl(cluster, "acl", "bootstrap", "-o", "json"))["secret"])
-        run_coordctl(cluster, "acl", "policy", "write", "reader", 'operator = "read"', "--token-file", root)
-        created = run_coordctl(
-            cluster, "acl", "token", "create", "--policy", "reader", "-o", "json", "--token-file", root
-        )
-        reader.write_text(json.loads(created)["secret"])
-        run_coordctl(cluster, *CAN_STOP, "s1", "--wait", f"{TIMEOUT_S:g}s", "--token-file", reader)
-        assert "operator" in coordctl_output(cluster, *CAN_STOP, "s1", status=4)
+        run_coordctl(cluster, "acl", "bootstrap")
+        coordctl_output(cluster, "info", status=4)
+        run_coordctl(cluster, *CAN_STOP, "s1", "--wait", f"{TIMEOUT_S:g}s")
+        cluster.named("s2").kill()
+        assert "may not be stopped now" in coordctl_output(cluster, *CAN_STOP, "s1", status=9)

@@ -41,7 +41,7 @@ NOT_COMPARED = ("/v1/acl/token/self", "/v1/internal/acl/authorize", "/v1/snapsho
 FILTERED = "x-consul-results-filtered-by-acls"
 WITHOUT_HEADER = ("/v1/txn", "/v1/coordinate/datacenters", "/v1/catalog/services")
 """These routes of Consul omit results of a transaction, or the servers, without that header."""
-SUMMARIES = ("/v1/coordd/keys/count", "/v1/coordd/troubles", "/metrics/services")
+SUMMARIES = ("/v1/coordd/keys/count", "/v1/coordd/status", "/v1/coordd/troubles", "/metrics/services")
 """These routes count the visible entries."""
 STATUSES = {
     "/": 301,
@@ -153,6 +153,9 @@ def is_filtered(endpoint: Endpoint, response: Response, full: Response) -> bool:
     document = response.json
     if endpoint.path == "/v1/coordd/keys/count":
         return bool(document["Count"] <= full.json["Count"])
+    if endpoint.path == "/v1/coordd/status":
+        known = [item for item in document["Items"] if item["Level"] != "unknown"]
+        return known != document["Items"] and is_part(known, full.json["Items"])
     if endpoint.path == "/v1/coordd/keys/versions":  # `Enabled` is about the readable keys
         document["Enabled"] = None
     return is_part(document, full.json)

@@ -76,6 +76,7 @@ CASES = {
     "template": [Case("DIRECTORY/web.j2:- --once", "n1")],
     "event": [Case("", "deploy")],
     "members": [Case("", "n1")],
+    "status": [Case("", "n1", status=12)],
     "info": [Case("role", "leader")],
     "operator autopilot": [Case("", "leader")],
     "operator autopilot get-config": [Case("", "min")],
@@ -128,7 +129,9 @@ RULES = {
     "event": {"event": "deploy"},
 }
 """The narrowest rule for the data of each resource type."""
-_VARYING = re.compile(r'("(?:\w*index|\w+_ms|match|bytes|saved)": )("[^"]*"|\d+)')
+WHOLE_CATALOG = ("status",)
+"""These commands need their permissions for all names."""
+_VARYING = re.compile(r'("(?:\w*index|\w+_ms|match|bytes|saved)": | for (?=\d+ s))("[^"]*"|\d+)')
 _FALSE = re.compile(r"passing|unreachable|\bfree\b|no such|there is no|has no |nobody|does not exist", re.IGNORECASE)
 
 
@@ -157,16 +160,18 @@ def variants(permissions: frozenset[str]) -> list[frozenset[str]]:
     return [permissions, *(permissions - {permission} for permission in sorted(permissions))]
 
 
-def secret_of(permissions: frozenset[str]) -> str:
-    return "-".join(["may", *sorted(permissions)]).replace(":", "_")
+def secret_of(permissions: frozenset[str], *, all_names: bool = False) -> str:
+    return "-".join(["all" if all_names else "may", *sorted(permissions)]).replace(":", "_")
 
 
-def add_token(cluster: SmallCluster, permissions: frozenset[str]) -> None:
+def add_token(cluster: SmallCluster, permissions: frozenset[str], *, all_names: bool = False) -> None:
     rules: dict[str, object] = {}
     for resource, level in (permission.split(":") for permission in permissions):
         named = {part: {name: level} for part, name in RULES.get(resource, {}).items()}
+        if named and all_names:
+            named = {f"{resource}_prefix": {"": level}}
         rules |= named or {resource: level}
-    name = secret_of(permissions)
+    name = secret_of(permissions, all_names=all_names)
     cluster.seed(AclSetPolicy(name, name, json.dumps(rules)))
     cluster.seed(AclSetToken(f"id-{name}", hash_of(name), grants=Grants((name,))))
 
@@ -193,6 +198,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallCluster]:
             cluster.seed(command)
         for permissions in {subset for needed in documented().values() for subset in variants(needed)}:
             add_token(cluster, permissions)
+        for permissions in {subset for name in WHOLE_CATALOG for subset in variants(documented()[name])}:
+            add_token(cluster, permissions, all_names=True)
         yield cluster
 
 
@@ -225,11 +232,11 @@ def test_restricted_token_gets_the_true_answer_or_a_denial(
     assert status == case.status, notes
     assert case.shows in whole
     enough, *too_few = variants(documented()[name])
-    *answer, notes = run(secret_of(enough), "json")
+    *answer, notes = run(secret_of(enough, all_names=name in WHOLE_CATALOG), "json")
     assert answer == [status, answer[1] if case.is_about_caller else whole], notes
     assert case.shows in answer[1]
     for permissions in too_few:
-        status, shown, notes = run(secret_of(permissions), "table")
+        status, shown, notes = run(secret_of(permissions, all_names=name in WHOLE_CATALOG), "table")
         is_filtered = status in (case.status, NOT_FOUND) and "filtered by ACLs" in notes
         assert status == DENIED or is_filtered, (permissions, shown, notes)
         assert not _FALSE.search(shown + notes), permissions

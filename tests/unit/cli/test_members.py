@@ -7,7 +7,6 @@ import pytest
 
 from coordd.messages.client import Info, ServerInfo
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
-from coordd.messages.node_check import CONFLICT_CHECK
 from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import NODE_CHECK, SCRIPTS_OFF
 from coordd.types import ServerId
@@ -17,7 +16,7 @@ from tests.support.state.harness import StateHarness
 
 def test_only_agent_checks_are_read() -> None:
     state = StateHarness()
-    outputs = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
+    outputs = {NODE_CHECK: "alive", "script": SCRIPTS_OFF}
     own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in outputs.items())
     many = tuple(CheckDefinition(f"c{number}", "", "passing", "web", "fine") for number in range(50))
     state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(*own, *many)))
@@ -33,7 +32,7 @@ def test_only_agent_checks_are_read() -> None:
     call = SimpleNamespace(link=SimpleNamespace(read=answer), render=SimpleNamespace(note=notes.append))
     (agent,) = _agents(cast(Any, call))
     assert (agent["name"], agent["state"]) == ("n1", "alive")
-    assert notes == ["two agents", f"n1: check script is not run: {SCRIPTS_OFF}"]
+    assert notes == [f"n1: check script is not run: {SCRIPTS_OFF}"]
     assert sorted(read) == sorted(outputs)
     state.close()
 

@@ -155,7 +155,6 @@ OTHERS: Mapping[str, str] = {
     "session renew": "lock NAME -- COMMAND, which renews its session; over HTTP: /v1/session/renew",
     "sessions": "session",
     "start": "dev; units are started by systemctl",
-    "status": "members",
     "svc": "services",
     "stop": "maint --enable --service ID, or without --service for this whole host; units are stopped by systemctl",
     "token": "acl token",

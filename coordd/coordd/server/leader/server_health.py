@@ -158,13 +158,16 @@ class HealthWatch:
             member.name for member in self._node.members if member.voter and self._is_healthy(member, settings, now)
         )
 
+    def rows(self, now: float, numeric: Callable[[str], str] = str) -> tuple[ServerHealth, ...]:
+        settings = self.info.settings
+        return tuple(
+            self._report_one(member, numeric(member.raft_address), settings, now) for member in self._node.members
+        )
+
     def report(self, now: float, numeric: Callable[[str], str] = str) -> ClusterHealth:
         """Return the health of the cluster for operators. `numeric` returns the address to show in
         place of one with a host name."""
-        settings = self.info.settings
-        servers = tuple(
-            self._report_one(member, numeric(member.raft_address), settings, now) for member in self._node.members
-        )
+        servers = self.rows(now, numeric)
         voters = [entry for entry in servers if entry.voter]
         tolerated = sum(entry.healthy for entry in voters) - (len(voters) // 2 + 1)
         zones = zone_warnings(voters, servers) if self.root_view is None else ()

@@ -166,21 +166,27 @@ class Overview:
         )
         return wire.Servers("", cluster_name, members or listed)
 
-    def info(self, now: float, *, history: bool = False) -> wire.Info:
-        node, replica = self._node, self._node.raft.replica
-        log = replica.log
-        metrics: dict[str, str | int | float | bool] = {
+    def progress(self) -> dict[str, str | int | float | bool]:
+        """Return the metrics that need no permission."""
+        replica = self._node.raft.replica
+        return {
             "server": str(replica.me),
-            "version": VERSION,
             "role": replica.role.value,
             "term": replica.term,
             "leader": replica.leader or "",
+            "commit_index": replica.log.commit,
+            "applied_index": self._node.machine.applied,
+            "refilling": replica.resyncing,
+        }
+
+    def info(self, now: float, *, history: bool = False) -> wire.Info:
+        node, replica = self._node, self._node.raft.replica
+        log = replica.log
+        metrics = self.progress() | {
+            "version": VERSION,
             "last_index": log.last,
             "durable_index": log.durable,
-            "commit_index": log.commit,
-            "applied_index": node.machine.applied,
             "base_index": log.base_index,
-            "refilling": replica.resyncing,
             "identity_conflict": replica.is_superseded,
             "lease": node.raft.lease_valid(now),
             "disk_full": node.disk_full,

@@ -3,7 +3,7 @@
 Replicated time stops while there is no leader, and catches up at one percent
 (`server/leader/state_time.py`). So each leader logs its wall clock's offset (`NoteLeader`) at the
 start of its term and whenever the offset changes by 5 seconds. Tables store replicated time, and
-queries convert it.
+queries convert it, allowing for what it has caught up since.
 
     replicated time 13:00, ahead 0          14:00 was 14:00
     replicated time 14:10, ahead 30 min     14:15 was 14:45
@@ -12,8 +12,10 @@ Times before the first row are shown as stored: they predate this table, or were
 wall-clock times.
 """
 
+import math
 from bisect import bisect_right
 from collections.abc import Sequence
+from functools import cached_property
 from heapq import nsmallest
 from itertools import pairwise
 from operator import attrgetter
@@ -23,6 +25,8 @@ from coordd.state.rows import Rows
 from coordd.state.schema import ClockRow
 from coordd.types import Term
 
+NOTED_CHANGE_NS = 5 * 10**9
+"""The leader logs its offset again when it has changed by this much."""
 _MAX_ROWS, _DROPPED_AT_ONCE = 1_024, 64
 _since = attrgetter("since")
 
@@ -68,8 +72,34 @@ class WallClock:
 
     def __call__(self, time: int) -> int:
         """Return the nanoseconds of the Unix epoch at this replicated time. 0 stays 0."""
+        clock = self._row_at(time)
+        return time + _bounded_lag(clock, time) if clock else time
+
+    def logged(self, time: int) -> int:
+        """Return the time plus the whole logged offset. That may be 5 seconds off, but commands use it."""
+        clock = self._row_at(time)
+        return time + clock.ahead if clock else time
+
+    def corrected(self, stored: int) -> int:
+        """Return the wall-clock time for a stored result of `date`. If several replicated times have that
+        date, as around an election, return the earliest result, which is never in the future."""
+        matches = (clock for first, end, clock in self._date_ranges if first <= stored < end)
+        return min((self(stored - clock.ahead) for clock in matches), default=stored) if stored else 0
+
+    @cached_property
+    def _date_ranges(self) -> list[tuple[int, float, ClockRow]]:
+        """The dates that `logged` returns for each row. They overlap if the offset has fallen."""
+        ends = [*map(_since, self._offsets[1:]), math.inf]
+        return [(row.since + row.ahead, end + row.ahead, row) for row, end in zip(self._offsets, ends, strict=False)]
+
+    def _row_at(self, time: int) -> ClockRow | None:
         position = bisect_right(self._offsets, time, key=_since) if time else 0
-        return time + self._offsets[position - 1].ahead if position else time
+        return self._offsets[position - 1] if position else None
+
+
+def _bounded_lag(clock: ClockRow, time: int) -> int:
+    """Like `lag_at`, but near the logged offset: a larger change has a row of its own, unless it was pruned."""
+    return max(clock.ahead - NOTED_CHANGE_NS, min(clock.ahead + NOTED_CHANGE_NS, lag_at(clock, time)))
 
 
 def _offsets(rows: Rows) -> Sequence[ClockRow]:
@@ -83,4 +113,4 @@ def _offsets(rows: Rows) -> Sequence[ClockRow]:
 def date(rows: Rows) -> int:
     """Return the wall-clock time of the current entry, to compare with expiry dates that clients
     chose."""
-    return WallClock(rows)(rows.now) if rows.feature_level >= levels.WALL_CLOCK_EXPIRY else rows.now
+    return WallClock(rows).logged(rows.now) if rows.feature_level >= levels.WALL_CLOCK_EXPIRY else rows.now

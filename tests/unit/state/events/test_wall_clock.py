@@ -5,8 +5,10 @@ import random
 import pytest
 
 from coordd.messages.acl import AclStart
-from coordd.messages.command import NoteLeader
+from coordd.messages.command import KvPut, NoteLeader, Register, ServiceDefinition
+from coordd.messages.key_versions import EnableVersions, KeyVersions, ListVersions
 from coordd.messages.query import ListTokens, Tokens
+from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.server.leader.state_time import StateTime
 from coordd.state.events import wall_clock
 from tests.support.state.harness import SECOND, StateHarness
@@ -80,3 +82,23 @@ def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> Non
         state.time += SECOND
         state.done(NoteLeader(state.term, "a", number * number))
     assert [row.ahead for row in state.machine._rows.clock.select("ORDER BY since")] == [n * n for n in range(64, 101)]
+
+
+@pytest.mark.parametrize("ahead", [-4, 4])
+@pytest.mark.parametrize("elapsed", [0, 100, 300, 1000])
+def test_times_follow_the_clock_while_the_replicated_time_catches_up(
+    state: StateHarness, ahead: int, elapsed: int
+) -> None:
+    state.raise_level()
+    state.done(EnableVersions("app/"))
+    state.time = 100 * DAY
+    state.done(NoteLeader(state.term, "a", ahead * SECOND))
+    wall = state.time // SECOND + ahead
+    state.time = StateTime(state.time, since=0.0, wall=wall).at(elapsed, wall + elapsed)
+    state.done(KvPut("app/a", b"1"))
+    state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+    expected = pytest.approx((wall + elapsed) * SECOND, abs=SECOND // 100)
+    assert state.get(Timeline, ListTimeline()).rows[0].time == expected
+    assert state.get(KeyVersions, ListVersions("app/a")).versions[0].time == expected
+    # The stored date is part of the state's digest, so it must not change.
+    assert wall_clock.date(state.machine._rows) == state.machine._rows.now + ahead * SECOND

@@ -14,6 +14,7 @@ from coordd.messages.key_bytes import ordered_part
 from coordd.messages.key_versions import MAX_PAGE, Action, KeyVersion, KeyVersions, ListVersions, Status
 from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state import pages
+from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.kv import unsigned
 from coordd.state.keys.versions import prefixes, store
 from coordd.state.keys.versions.schema import KeyChangeRow, KeyVersionRow
@@ -131,16 +132,19 @@ def _markers(rows: Rows, index: int, after: _Position | None) -> list[_Position]
 def _page(
     rows: Rows, positions: list[_Position], authorizer: Authorizer, *, with_previous: bool
 ) -> tuple[KeyVersion, ...]:
-    versions, size = [], 0
+    versions, size, clock = [], 0, WallClock(rows)
     count_others = cache(partial(_count_others, rows, authorizer))
     for position in positions:
         if not position.key:
             marker = rows.version_epochs.need(position.epoch)
-            versions.append(KeyVersion("", marker.entry, marker.time, "restore", marker.accessor, marker.author))
+            versions.append(
+                KeyVersion("", marker.entry, clock.corrected(marker.time), "restore", marker.accessor, marker.author)
+            )
             continue
         row = rows.key_versions.need(position.key, position.number)
         before = rows.key_versions.get(row.key, row.number - 1) if row.existed else None
-        versions.append(_version(rows, row, before, count_others(row.epoch, row.change), with_previous=with_previous))
+        dated = row._replace(time=clock.corrected(row.time))
+        versions.append(_version(rows, dated, before, count_others(row.epoch, row.change), with_previous=with_previous))
         size += store.size(row) + (len(before.value) if before is not None else 0)
         if size >= pages.MAX_BYTES:
             break
