@@ -119,7 +119,7 @@ def _cluster(replies: Replies) -> Iterator[Item]:
     if not lists:
         yield Item("problem", "cluster", "", "No server answers: check that they run, and the network to them.")
         return
-    newest = max(lists, key=lambda listed: (listed.index, listed.status_index))
+    newest = max(lists, key=lambda listed: (listed.index, listed.status_index, all(s.status for s in listed.servers)))
     if not any(listed.cluster_id for listed in lists):
         yield Item("problem", "cluster", "", "No leader: the cluster has not been bootstrapped yet.")
         return
@@ -160,7 +160,9 @@ def _with_leader(servers: Sequence[ServerInfo], replies: Replies) -> Iterator[It
     answered = {own.server.public_key for own in replies.servers if _figures(own)}
     for server in servers:
         name = server_name(server.id)
-        if server.status != "passing":
+        if not server.status:  # the servers that answered have only just started
+            yield Item("unknown", "server", name, "its status is not known yet")
+        elif server.status != "passing":
             text = causes.get(server.id) or (Problem.SILENT.value if server.status == "critical" else "is not healthy")
             if server.voter and health is not None and not health.failure_tolerance:
                 text += "; no further voter may fail"

@@ -30,7 +30,7 @@ def change_members(manual: ManualCluster, command: str) -> str:
 
 
 def restart(manual: ManualCluster, server: ServerHost) -> None:
-    manual.shell(snippet("cluster.md", "Restart a server"), server)
+    manual.shell("export COORD_TOKEN_FILE=\n" + snippet("cluster.md", "Restart a server"), server)  # it needs none
 
 
 def restart_empty(server: ServerHost) -> None:

@@ -36,12 +36,14 @@ def status(cluster: ServerCluster, agent: AgentProcess, path: str) -> tuple[int,
 
 
 def wait_for_status(cluster: ServerCluster, agent: AgentProcess, code: int, rows: Rows) -> None:
-    """Wait for exactly these rows on each path, apart from the leader's advice."""
+    """Wait for exactly these rows on each path, apart from the leader's advice. Without a leader, the agent's
+    own problem appears only after one of its writes has timed out."""
+    ignored = ("problem", "agent", agent.node) if code == 5 else ("note", "cluster", "")
 
     def has_them(path: str) -> bool:
         exit_code, shown = status(cluster, agent, path)
         print(path, exit_code, shown)
-        return (exit_code, shown - {("note", "cluster", "")}) == (code, rows)
+        return (exit_code, shown - {ignored}) == (code, rows)
 
     for path in PATHS:
         wait_for(lambda path=path: has_them(path), f"the status by {path}")

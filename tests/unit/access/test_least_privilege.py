@@ -43,6 +43,8 @@ WITHOUT_HEADER = ("/v1/txn", "/v1/coordinate/datacenters", "/v1/catalog/services
 """These routes of Consul omit results of a transaction, or the servers, without that header."""
 SUMMARIES = ("/v1/coordd/keys/count", "/v1/coordd/status", "/v1/coordd/troubles", "/metrics/services")
 """These routes count the visible entries."""
+NEED_ALL_NAMES = ("/v1/coordd/status",)
+"""These routes report that a token which lists names may not see everything."""
 STATUSES = {
     "/": 301,
     "/v1/agent/health/service/id/{id*}": 503,
@@ -184,7 +186,8 @@ async def test_least_privilege(route: str) -> None:
                 continue
             for policy in {rules(levels), rules(levels, by_name=True)}:
                 response, changed = await send(agents, endpoint, case, policy)
-                if not is_same(endpoint, response, full) or changed != has_effect:
+                is_whole = policy == rules(levels) or endpoint.path not in NEED_ALL_NAMES
+                if not (is_same if is_whole else is_filtered)(endpoint, response, full) or changed != has_effect:
                     errors.append(f"{case}: {policy} gets {shown(response)}, and management {shown(full)}")
             for resource, fewer in one_less(levels):
                 response, changed = await send(agents, endpoint, case, rules(fewer))

@@ -65,6 +65,7 @@ CASES = {
     "momentarily unhealthy": (cluster()._replace(health=replace(HEALTH, healthy=False)), 0, ""),
     "advice": (cluster()._replace(health=replace(HEALTH, advice=("add a voter",))), 0, "note cluster"),
     "dead server": (cluster(status_of_c="critical", down="c"), 12, "problem server c"),
+    "status not read yet": (cluster(status_of_c=""), 4, "unknown server c"),
     "lagging server": (cluster(status_of_c="warning"), 12, "problem server c"),
     "server behind a firewall": (cluster(down="c"), 4, "unknown server c"),
     "full disk": (cluster(disk_full=True), 12, "problem server a"),

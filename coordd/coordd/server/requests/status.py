@@ -182,7 +182,8 @@ class Overview:
     def info(self, now: float, *, history: bool = False) -> wire.Info:
         node, replica = self._node, self._node.raft.replica
         log = replica.log
-        metrics = self.progress() | {
+        metrics: dict[str, str | int | float | bool] = {
+            **self.progress(),
             "version": VERSION,
             "last_index": log.last,
             "durable_index": log.durable,
