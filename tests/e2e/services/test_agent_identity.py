@@ -169,7 +169,7 @@ def test_recreated_container_takes_over_from_its_predecessor(manual: ManualClust
     wait_for(lambda: any(second.address in line for line in first.events("error")), "the first to say so")
     assert hosts.has("h1", first.address, "web")
     # The second agent reports the conflict once a minute, and the first removes the report in between.
-    wait_for(lambda: second.address in manual.run("coordctl members").stdout, "the report", timeout_s=2 * TIMEOUT_S)
+    wait_for(lambda: second.address in manual.run("coordctl status").stdout, "the report", timeout_s=2 * TIMEOUT_S)
     first.kill()
     hosts.shorten_timeout()
     wait_for(lambda: hosts.has("h1", second.address, "db") and hosts.passes("h1"), "the second in its place")

@@ -46,7 +46,7 @@ services deregister -id=web: the id alone | services register -name=web -port=80
 watch -type=key -key=a cat: watch kv NAME | operator raft list: list-peers | operator members: list-peers | kv scan a: kv list
 kv edit a: kv put | health service web: services list NAME | unlock a: lock release | lease grant 60: lock NAME
 session create: /v1/session/create | session info x: session list | logs: monitor | dig web: resolve | restart: systemctl
-services rm x: services deregister | nodes rm x: nodes deregister | session ls: session list | status: members
+services rm x: services deregister | nodes rm x: nodes deregister | session ls: session list
 lock -child-exit-code a: --pass-exit | lock -n=3 a: --limit | lock -try=5s a: --wait | lock -shell=false a: sh -c
 kv delete --prefix a: --recurse | watch --prefix a: 'PREFIX*' | watch -key=a cat: watch kv NAME | watch -service=web: watch service
 services -n default: no namespaces | services -A: no namespaces | services --watch: coordctl watch | services -w: coordctl watch

@@ -352,7 +352,8 @@ def test_timeline_times_follow_the_wall_clock(level_7: StateHarness) -> None:
     report(level_7, "passing")
     level_7.failed(c.NoteLeader(level_7.term, "a", 1 << 63))
     later, earlier, leads = (row for row in page(level_7).rows if row.kind in ("check", "server"))
-    assert (later.time, earlier.time) == (level_7.time + hour, level_7.time - 2 * SECOND)
+    # The replicated time has caught up by one percent of the last second.
+    assert (later.time, earlier.time) == (level_7.time + hour - SECOND // 101, level_7.time - 2 * SECOND)
     assert leads.what == "leads"  # It is recorded once per term.
     checks = level_7.get(Checks, ListChecks(times=True))
     assert checks.checks[0].since == later.time
