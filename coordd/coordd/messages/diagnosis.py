@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 _MIB = 1024 * 1024
 BACKUP_OVERDUE_S = 26 * 3600
+"""The threshold of the alert CoorddBackupOverdue."""
 
 
 def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:

@@ -35,7 +35,7 @@ catalog services: services | catalog nodes: nodes | kv get -recurse a: kv list P
 kv get -detailed a: -o json | kv ls: kv list | kv rm a: kv delete | kv del a: kv delete | kv set a b: kv put | kv put a -5: -- -5
 members -format=json: -o json | members -http-addr=x: CONSUL_HTTP_ADDR | members -token=x: COORD_TOKEN
 force-leave n: nodes deregister | join h: add-peer | intention list: no service mesh
-connect ca: no service mesh | config list: no service mesh | keyring -list: keygen generate | acl role list: /v1/acl/role
+connect ca: no service mesh | config list: no service mesh | keyring -list: keygen generate | acl role list: acl sync
 acl token read: acl token list | login -method=k8s -bearer-token-file=f: /v1/acl/login | acl sso list: acl sso show
 snapshot agent: backup follow | rtt a b: resolve | agent -dev: dev | exec ls: watch | operator usage: sql | get a: kv get KEY
 put a b: kv put KEY VALUE | del a: kv delete KEY | get a --prefix: kv get KEY | member list: operator raft list-peers
@@ -67,7 +67,7 @@ drain h2: on the host | cordon h2: on the host | uncordon h2: on the host | tain
 stop web: --service ID
 nodes drain h1: on the host that you want to drain | services web -o table: services list web
 services web: services list web | nodes h1: nodes list h1 | session x: session list
-template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: /v1/acl/role
+template -template a:b: template --consul | members -segment=x: no segments | acl role create -name x: acl sync
 """
 
 

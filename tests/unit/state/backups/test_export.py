@@ -24,6 +24,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
+from coordd.messages.timeline import Before
 from coordd.messages.two_phase import PauseCommits
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
@@ -61,6 +62,7 @@ EXTRA_COMMANDS: list[c.Command] = [
     recording.G8,
     RenewDatacenter("metrics", "c8", recording.THERE),
     MoveKeys("moved/", "metrics"),
+    c.BringPast(1, (Before(1, "node", "n", "joined", "n", accessor="a", author="ci"),)),
 ]
 """Commands that fill the tables that the applied part of the recorded log leaves empty."""
 TWO_PHASE_TABLES = {"intents", "commits", "commit_pauses"}
