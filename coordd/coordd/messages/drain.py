@@ -49,7 +49,7 @@ class SetDrain(CommandOfLevel17, frozen=True, tag="cD"):
     force: Annotated[bool, since(17)] = False
     """Replace a drain that has another reason."""
     if_reason: Annotated[str | None, since(17)] = None
-    """End the drain only if it has this reason."""
+    """End the drain, or replace it with `force`, only if it has this reason."""
 
     def required_reason(self) -> str | None:
         """Return the reason that an existing drain must have, or None if any will do."""

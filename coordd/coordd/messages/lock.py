@@ -147,6 +147,12 @@ class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
     of_key: Annotated[bool, since(7)] = False
     """Take the key `name` from the session that holds it through Consul's API, instead of the lock
     with this name. The session ends."""
+    if_session: Annotated[str, since(7)] = ""
+    """With `of_key`: only if this session holds the key. The leader checks this and never logs it, so
+    it needs no feature level. A leader of 0.9.0 refuses the command as unreadable."""
+
+    def for_log(self) -> ForceLockRelease:
+        return ForceLockRelease(self.name, self.reason, self.token, self.of_key)
 
 
 # --- results -----------------------------------------------------------------------------------------------------------

@@ -1,0 +1,34 @@
+"""Keeps the forced release of a key from ending a later holder's session.
+
+A key has no fencing token, so the command names the session, and the leader compares it before it
+proposes the command. The applied state decides only if no entry in flight can give the key to
+another session. Such an entry contains the key's name, or is a restore.
+"""
+
+from collections.abc import Iterable
+
+from coordd.errors import BusyError
+from coordd.messages.archive import FinishRestore
+from coordd.messages.command import Done
+from coordd.messages.lock import ForceLockRelease
+from coordd.server.consensus.node import Node
+from coordd.server.requests.proposals import Proposals
+
+
+def refusal(command: ForceLockRelease, node: Node, proposals: Proposals) -> Done | None:
+    """Return the result of a release whose session does not hold the key, or None. Raises: BusyError."""
+    if not command.if_session:
+        return None
+    machine, log = node.machine, node.raft.replica.log
+    if machine.key_session(command.name) != command.if_session:
+        return Done(machine.applied, ok=False)
+    appended = map(log.entry, range(machine.applied + 1, log.last + 1))
+    is_named = _contains(appended, command.name) or _contains(proposals.batch, command.name)
+    if is_named or proposals.has_marked(FinishRestore, machine.applied):
+        raise BusyError("another change of this key is in progress: try again")
+    return None
+
+
+def _contains(entries: Iterable[bytes], key: str) -> bool:
+    encoded = key.encode()
+    return any(encoded in entry for entry in entries)
