@@ -30,6 +30,7 @@ QUERIES: dict[type, q.Query] = {
         q.ListCoordinates(),
         q.ListSessions(),
         q.ListLocks(),
+        q.ListLocks(keys=True, semaphores=True),
         ListSessionLocks("session1"),
         GetLockGraph(),
         q.ListPolicies(),

@@ -4,7 +4,8 @@
 
 The servers authorize both with the caller's token. The holder receives the reason if its client
 supports that (`coordd/state/locks/forced_release.py`). The response is false if the lock is no
-longer held, as when two operators release it at once.
+longer held, as when two operators release it at once. With `Token`, or `Session` for a key, it is also
+false if the lock has another holder.
 """
 
 import msgspec
@@ -13,6 +14,7 @@ from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease, LockGrant
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd_agent.consul.endpoint import Endpoint, Json, Read, Request, Write
+from coordd_agent.httpserver.errors import HttpError
 
 
 class _Release(msgspec.Struct, rename="pascal"):
@@ -20,10 +22,11 @@ class _Release(msgspec.Struct, rename="pascal"):
     reason: str
     key: bool = False
     token: int = 0
+    session: str = ""
 
 
 def _list(request: Request) -> Read:
-    return Read(ListLocks(keys=True), _shown)
+    return Read(ListLocks(keys=True, semaphores=True), _shown)
 
 
 def _shown(result: Locks) -> Json:
@@ -46,7 +49,11 @@ def _lock(lock: LockInfo) -> Json:
 
 def _release(request: Request) -> Write[bool]:
     payload = request.decoded(_Release)
-    return Write(ForceLockRelease(payload.name, payload.reason, payload.token, payload.key), _had_holder)
+    if payload.session and not payload.key:
+        raise HttpError(400, "Session requires Key: select the holder of a lock by its Token")
+    return Write(
+        ForceLockRelease(payload.name, payload.reason, payload.token, payload.key, payload.session), _had_holder
+    )
 
 
 def _had_holder(done: Done | LockGrant) -> bool:

@@ -233,7 +233,7 @@ def run(
 @command
 def list_(call: Call, prefix: Prefix = "") -> None:
     """List locks that have holders or waiters, and keys that are locked through Consul's API (?acquire=)."""
-    result = call.link.read(ListLocks(prefix=prefix, keys=True), Locks)
+    result = call.link.read(ListLocks(prefix=prefix, keys=True, semaphores=True), Locks)
     locks = [entry for entry in result.locks if entry.name.startswith(prefix)]
     if not locks and prefix.endswith("*"):
         raise UsageError(f"no lock begins with {prefix!r}, because the * is not a wildcard; write {prefix[:-1]!r}")

@@ -20,10 +20,11 @@ from coordd.messages.query import ListLocks, LockInfo, LockWaiter
 from coordd.state import pages
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import LOCKED_KEY
-from coordd.state.keys.kv import is_locked
+from coordd.state.keys.kv import SEMAPHORE_FLAGS, is_locked, unsigned
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import owners
 from coordd.state.locks import wait_queue as lock_waits
+from coordd.state.locks.claims import LOCK_KEY
 from coordd.state.rows import Rows
 from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
 
@@ -130,7 +131,22 @@ def locked_keys(rows: Rows, query: ListLocks, after: str, authorizer: Authorizer
             "key || char(0) || session", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit)
         ):
             key, _, session = str(held).partition("\0")
-            yield _locked_key(key, session)
+            if query.semaphores and _awaits_slot(rows, key, session, authorizer):
+                yield LockInfo(key, holder="", token=0, waiters=(LockWaiter(session, 0),), delayed_until=0, key=True)
+            else:
+                yield _locked_key(key, session)
+
+
+def _awaits_slot(rows: Rows, key: str, session: str, authorizer: Authorizer) -> bool:
+    """Return whether a locked key belongs to a waiter of a Consul semaphore. Every contender locks
+    `NAME/SESSION`, but only the holders are in the JSON of `NAME/.lock` (`client/recipes/semaphores.py`)."""
+    name, _, last = key.rpartition("/")
+    if last != session or unsigned(rows.kv.need(key).flags) != SEMAPHORE_FLAGS:
+        return False
+    if not authorizer.allows("key", name + LOCK_KEY, "read"):
+        return False
+    holders = rows.kv.get(name + LOCK_KEY)
+    return holders is None or f'"{session}"'.encode() not in holders.value
 
 
 def _locked_key(key: str, session: str) -> LockInfo:

@@ -1,0 +1,32 @@
+"""The list of locks tells the waiters of a Consul semaphore from its holders."""
+
+import json
+
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.messages import command as c
+from coordd.messages.query import ListLocks, Locks
+from tests.support.state.harness import SEMAPHORE_FLAGS, StateHarness, with_rules
+
+QUERY = ListLocks(keys=True, semaphores=True)
+
+
+def set_holders(state: StateHarness, *sessions: str) -> None:
+    value = json.dumps({"Limit": 2, "Holders": dict.fromkeys(sessions, True)}).encode()
+    state.done(c.KvPut("pool/.lock", value, flags=SEMAPHORE_FLAGS))
+
+
+def listed(state: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> list[tuple[str, list[str]]]:
+    locks = state.get(Locks, QUERY, authorizer).locks
+    return [(lock.holder, [waiter.session for waiter in lock.waiters]) for lock in locks]
+
+
+def test_contender_waits_until_the_semaphore_names_it(state: StateHarness) -> None:
+    state.raise_level(7)
+    for session, flags in (("a", SEMAPHORE_FLAGS), ("ab", SEMAPHORE_FLAGS), ("plain", 0)):
+        state.session(session)
+        state.done(c.KvPut(f"pool/{session}", b"", flags=flags, acquire=session))
+    assert listed(state) == [("", ["a"]), ("", ["ab"]), ("plain", [])]
+    set_holders(state, "ab")
+    assert state.ask(QUERY).index == state.index
+    assert listed(state) == [("", ["a"]), ("ab", []), ("plain", [])]
+    assert listed(state, with_rules('{"key": {"pool/a": "read"}}')) == [("a", [])], "the holders are not revealed"
