@@ -1,8 +1,8 @@
 // Access control: lists tokens, policies and roles, and explains why a token is allowed or denied.
 
-import { create, edit, ignoredRules, isBuiltin } from "./access_editor.js";
+import { bindingRules, create, edit, ignoredRules, isBuiltin } from "./access_editor.js";
 import { Settings } from "./address.js";
-import { request, isDenied } from "./api.js";
+import { isDenied, request, write } from "./api.js";
 import { follow, get } from "./reads.js";
 import { load, propose } from "./dialog.js";
 import { badge, command, h, link, withReason } from "./dom.js";
@@ -94,7 +94,7 @@ function single(main, kind, name, report, signal) {
     change.onclick = () => edit(kind, id, saved, report, signal);
     const confirm = (dialog) => {
       const act = async () => {
-        await request(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
+        await write("DELETE", `/v1/acl/${kind}/${encodeURIComponent(id)}`);
         location.hash = "#/access";
       };
       propose({ ...dialog, danger: true, act, signal });
@@ -130,12 +130,12 @@ async function deletion(kind, item) {
     if (item.AccessorID === own) return { text: `${label(item)} is your own token: this tab uses it. To delete it, switch to another token first.` };
     return { text: `This deletes the token ${label(item)}. Clients that use it lose access.`, action };
   }
-  const [all, roles] = await Promise.all([get(KINDS.token.all), kind === "policy" ? get(`/v1/acl/roles?policy=${encodeURIComponent(item.ID)}`) : []]);
+  const [all, roles, logins] = await Promise.all([get(KINDS.token.all), kind === "policy" ? get(`/v1/acl/roles?policy=${encodeURIComponent(item.ID)}`) : [], bindingRules(kind, item.Name)]);
   const ids = new Set([item, ...roles].map(({ ID }) => ID));
   const tokens = all.filter(({ Policies = [], Roles = [] }) => [...Policies, ...Roles].some(({ ID }) => ids.has(ID)));
   const isOwn = (token) => token.AccessorID === own;
   const labels = [...tokens.filter(isOwn).map((token) => `${label(token)} (your token)`), ...tokens.filter((token) => !isOwn(token)).map(label)];
-  return { text: `This deletes the ${kind} ${item.Name}.${tokens.length ? "" : " No token uses it."}`, details: [affected("token", labels), affected("role", named(roles))], action };
+  return { text: `This deletes the ${kind} ${item.Name}.${tokens.length ? "" : " No token uses it."}`, details: [affected("token", labels), affected("role", named(roles)), affected("binding rule", logins)], action };
 }
 
 function affected(noun, names) {

@@ -3,11 +3,12 @@
 // An update replaces the whole item. So an edit sends the item as it was read, with only the changed
 // fields replaced, and only if its ModifyIndex is still the same (compare-and-swap).
 
-import { request } from "./api.js";
+import { request, token, write } from "./api.js";
 import { get } from "./reads.js";
 import { labelled, load, propose } from "./dialog.js";
 import { difference, differenceView } from "./difference.js";
 import { h } from "./dom.js";
+import { milliseconds } from "./durations.js";
 
 export const isBuiltin = (policy) => policy.ID.startsWith("00000000-0000-0000-0000-0000000000");
 
@@ -26,19 +27,16 @@ export async function ignoredRules(Rules) {
   return Ignored.length ? `Unknown rule types are ignored, and neither allow nor deny anything: ${Ignored.join(", ")}` : "";
 }
 
-/** A policy's rules. Ignored ones need a confirmation. The agent refuses an unknown type that denies, even then. */
-function rulesField(required) {
-  const placeholder = 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }';
+/** Return a field whose new value needs a checkbox if `warningFor(value)` resolves to a message. */
+function confirmedField(key, title, input, confirmation, warningFor) {
   const notice = h("div", { hidden: true });
-  const reset = () => ((notice.hidden = true), notice.replaceChildren());
-  const field = textField("Rules", "Rules", h("textarea", { rows: 8, spellcheck: "false", required, placeholder, oninput: reset }));
+  input.addEventListener("input", () => ((notice.hidden = true), notice.replaceChildren()));
+  const field = textField(key, title, input);
   const validate = async () => {
     if (notice.querySelector(":checked")) return true;
-    const rules = field.value();
-    const warning = await ignoredRules(rules);
-    if (rules !== field.value()) return validate();
+    const warning = await warningFor(field.value());
     if (!warning) return true;
-    notice.replaceChildren(h("p", { class: "warning", role: "alert" }, warning), h("label", {}, h("input", { type: "checkbox", required: true }), " Keep the ignored rules"));
+    notice.replaceChildren(h("p", { class: "warning", role: "alert" }, warning), h("label", {}, h("input", { type: "checkbox", required: true }), ` ${confirmation}`));
     notice.hidden = false;
     notice.scrollIntoView({ block: "nearest" });
     return false;
@@ -46,10 +44,38 @@ function rulesField(required) {
   return { ...field, element: [field.element, notice], validate };
 }
 
-/** A token's lifetime. The API takes Go's durations, which have no days. */
+/** A policy's rules. Ignored ones need a confirmation. The agent refuses an unknown type that denies, even then. */
+function rulesField(required) {
+  const placeholder = 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }';
+  return confirmedField("Rules", "Rules", h("textarea", { rows: 8, spellcheck: "false", required, placeholder }), "Keep the ignored rules", ignoredRules);
+}
+
+/** Describe the binding rules that can give a login the role or policy with this name. A variable in a rule may stand for any text. */
+export async function bindingRules(kind, name) {
+  const binds = ({ BindType, BindName }) => BindType === kind && new RegExp(`^${BindName.split(/\$\{.*?\}/).map(RegExp.escape).join(".*")}$`, "i").test(name);
+  const rules = (await get("/v1/acl/binding-rules")) ?? [];
+  return rules.filter(binds).map(({ AuthMethod, Description, Selector }) => `${Description || Selector || "everyone"} (auth method ${AuthMethod})`);
+}
+
+/** The name of a role or policy. Binding rules refer to it by name, so a rename can lock people out. */
+function nameField(kind) {
+  let stored;
+  const warningFor = async () => {
+    const rules = stored ? await bindingRules(kind, stored) : [];
+    return rules.length ? `Logins get this ${kind} by its name, ${stored}. After a rename they lose it, and may be refused: ${rules.join(", ")}.` : "";
+  };
+  const field = confirmedField("Name", "Name", line({ required: true }), `Rename it, and take the ${kind} from these logins`, warningFor);
+  return { ...field, show: (name) => field.show((stored = name)) };
+}
+
+/** A token's lifetime. The API would take 0 for "never". */
 function expiryField() {
-  const field = textField("ExpirationTTL", "Expires after, such as 8h or 30d", line({ placeholder: "never", pattern: "([0-9]+[dhms])+", title: "Such as 30m, 8h or 30d" }));
-  return { ...field, value: () => field.value().replace(/(\d+)d/g, (_, days) => `${24 * days}h`) };
+  const input = line({ placeholder: "never" });
+  const validate = () => {
+    if (milliseconds(input.value) > 0) return true;
+    throw new Error(`invalid expiry "${input.value}": expected a duration above 0, such as 30m, 8h or 30d. Leave it empty for a token that never expires.`);
+  };
+  return { ...textField("ExpirationTTL", "Expires after, such as 8h or 30d", input), value: () => input.value && `${milliseconds(input.value)}ms`, validate };
 }
 
 /** Checkboxes for links to policies or roles. Links go by ID, so they survive a concurrent rename. */
@@ -99,7 +125,7 @@ const identityFields = (datacenter) => [
 
 /** Return the fields for a kind of item, with the policies and roles that exist now. */
 async function fieldsOf(kind, isNew = false) {
-  const name = textField("Name", "Name", line({ required: true }));
+  const name = nameField(kind);
   const description = textField("Description", "Description", line({ required: isNew && kind === "token" }));
   if (kind === "policy") return [name, rulesField(isNew), description];
   const [policies, roles, datacenters] = await Promise.all([get("/v1/acl/policies"), kind === "token" ? get("/v1/acl/roles") : [], get("/v1/catalog/datacenters")]);
@@ -162,16 +188,17 @@ export function create(kind, report, signal) {
     const form = new Form(kind === "token" ? [...fields, expiryField()] : fields, {});
     const act = async () => {
       if (!(await form.validate())) return false;
-      const created = await (await request(`/v1/acl/${kind}${kind === "token" ? "?long-lived" : ""}`, { method: "PUT", body: form.body })).json();
-      if (kind === "token") showSecret(created, signal);
+      const secret = token(); // a logout may come before the response
+      const created = await write("PUT", `/v1/acl/${kind}${kind === "token" ? "?long-lived" : ""}`, form.body);
+      if (kind === "token" && secret === token()) showSecret(created, signal);
     };
     propose({ text: `A new ${kind}`, fields: form.fields.map((field) => field.element), action: "Create", act, signal });
   };
   return load(() => fieldsOf(kind, true), open, report, signal);
 }
 
-function showSecret(token, signal) {
-  const secret = h("input", { readonly: true, value: token.SecretID });
+function showSecret({ SecretID }, signal) {
+  const secret = h("input", { readonly: true, value: SecretID });
   propose({ text: "Token created. Save its secret now.", fields: [labelled("Secret", secret)], action: "Done", keepOpen: "The secret is shown only once. Save it, then choose Done.", act: () => {}, signal });
   secret.select();
 }
@@ -188,7 +215,7 @@ export function edit(kind, id, saved, report, signal) {
       if (!form.changed.length) return;
       if (!(await form.validate())) return false;
       try {
-        saved(await (await request(`${path}?cas=${form.item.ModifyIndex}`, { method: "PUT", body: form.body })).json());
+        saved(await write("PUT", `${path}?cas=${form.item.ModifyIndex}`, form.body));
       } catch (error) {
         // Deleting a linked policy or role changes only the item's Hash, and makes its link invalid (400).
         const current = [400, 409].includes(error.status) ? await read() : form.item;

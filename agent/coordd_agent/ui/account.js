@@ -1,6 +1,6 @@
 // The browser login as the views show it: who is logged in, and the buttons "Log in" and "Log out". login.js does the login.
 
-import { VIEW_BEFORE_LOGIN, isUnknownToken, ownToken, request, timeout, token } from "./api.js";
+import { VIEW_BEFORE_LOGIN, announceLogout, isUnknownToken, ownToken, request, timeout, token } from "./api.js";
 import { clock, h } from "./dom.js";
 
 const METHOD = "sso";
@@ -52,7 +52,10 @@ export function loginSection(onLoggedOut) {
     logOutButton.disabled = error.hidden = true;
     try {
       await revoke();
-      if (secret === token()) onLoggedOut();
+      if (secret === token()) {
+        announceLogout();
+        onLoggedOut();
+      }
     } catch (failure) {
       error.textContent = `The logout failed, so your token may still be valid: ${failure.message}`;
       error.hidden = false;

@@ -1,4 +1,4 @@
-import { request } from "./api.js";
+import { isDenied, write } from "./api.js";
 import { follow } from "./reads.js";
 import { labelled, propose } from "./dialog.js";
 import { command, fixed, h, link, withReason } from "./dom.js";
@@ -6,6 +6,7 @@ import { List } from "./list.js";
 
 export function locks(main, _, report, signal) {
   let held = null;
+  let mayRelease = true;
   let sessions = new Map();
   const who = (id) => [sessions.get(id), id].filter(Boolean).join(" · ");
   const locks = new List({
@@ -13,7 +14,7 @@ export function locks(main, _, report, signal) {
     columns: ["Lock", "Held by", "Waiting", "Action"],
     sorts: { Lock: (one) => one.name, "Held by": (one) => one.holder, Waiting: (one) => one.waiters.length },
     id: (one) => `${one.name}${one.key ? " (key)" : ""}`,
-    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), "a key") : one.name, withReason(one.holder || "nobody", one.purpose), one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder ? h("button", { type: "button", onclick: () => free(one) }, "Release…") : ""],
+    row: (one) => [one.key ? withReason(link(one.name, "keys", ...one.name.split("/")), one.holder ? "a key" : "a request for a slot of a semaphore") : one.name, withReason(one.holder || "nobody", one.purpose), one.waiters.length ? h("ol", {}, one.waiters.map((name) => h("li", {}, name))) : "nobody", one.holder && one.mayRelease ? h("button", { type: "button", onclick: () => free(one) }, "Release…") : ""],
     words: (one) => [one.name, one.holder, one.purpose, ...one.waiters].join(" "),
     empty: ["Nobody holds a lock or waits for one, or this token may not see it. Hold one while a command runs: ", command("coordctl lock NAME COMMAND")],
   });
@@ -32,10 +33,13 @@ export function locks(main, _, report, signal) {
   /** Release the lock from its current holder only, never from a later one. */
   function free({ name, key }) {
     const { Holder, Token } = held.find((one) => one.Name === name && one.Key === key) ?? {};
+    done.textContent = Holder ? "" : `${name} has been released.`;
+    if (!Holder) return;
     const reason = h("input", { required: true, maxlength: 256, autocomplete: "off" });
     const act = async () => {
-      const answer = await request("/v1/coordd/locks/release", { method: "PUT", body: JSON.stringify({ Name: name, Key: key, Reason: reason.value, Token }) });
-      done.textContent = (await answer.json()) ? `${name} was taken from its holder.` : `${name} has been released or has a new holder. Check again.`;
+      const holder = key ? { Session: Holder } : { Token }; // a key has no fencing token
+      const isReleased = await write("PUT", "/v1/coordd/locks/release", JSON.stringify({ Name: name, Key: key, Reason: reason.value, ...holder }));
+      done.textContent = isReleased ? `${name} was taken from its holder.` : `${name} has been released or has a new holder. Check again.`;
     };
     const effect = key
       ? "This destroys the holder's session, and releases all its locks."
@@ -43,7 +47,7 @@ export function locks(main, _, report, signal) {
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
     propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Release the lock", danger: true, act, signal });
   }
-  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose ?? "", waiters: one.Waiters.map(who) })));
+  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose ?? "", waiters: one.Waiters.map(who), mayRelease })));
   const takeSessions = (found) => {
     sessions = new Map((found ?? []).map((one) => [one.ID, one.Name]));
     living.show(found ?? []);
@@ -53,6 +57,7 @@ export function locks(main, _, report, signal) {
     held = found ?? [];
     draw();
   };
+  isDenied("operator", "write").then((denied) => ((mayRelease = !denied), draw()));
   follow("/v1/coordd/locks", takeLocks, report, signal);
   follow("/v1/session/list", takeSessions, report, signal);
 }

@@ -1,11 +1,16 @@
 // The values of keys, which the API sends in base64, as bytes, text and hex dumps.
 
+import { h } from "./dom.js";
+
 const MAX_DUMP_BYTES = 1024;
 /** Control characters, but for tabs and ends of lines: an editor does not show them. */
 const UNSEEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/;
 
 /** The key is a parameter, because browsers and proxies strip empty and dot segments from paths. */
 export const keyPath = (key) => `/v1/kv/?key=${encodeURIComponent(key)}`;
+
+/** Link to a key's editor. Without `?value`, a name that ends in "/" opens the directory. */
+export const keyLink = (text, key) => h("a", { href: `#/keys/${key.split("/").map(encodeURIComponent).join("/")}${key.endsWith("/") ? "?value=1" : ""}` }, text);
 
 export const bytesOf = (entry) => Uint8Array.from(atob(entry.Value ?? ""), (letter) => letter.charCodeAt(0));
 

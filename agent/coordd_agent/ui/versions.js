@@ -1,14 +1,14 @@
 // Key versions: a key's past values, and the deleted keys of a directory. A restore is an ordinary write with
 // compare-and-swap.
 
-import { ApiError, request } from "./api.js";
+import { ApiError, request, write } from "./api.js";
 import { follow, get } from "./reads.js";
 import { load, propose } from "./dialog.js";
 import { commonLength, difference, differenceView, hunks } from "./difference.js";
-import { clock, command, h, link, quoted, withReason } from "./dom.js";
+import { clock, command, h, quoted, withReason } from "./dom.js";
 import { BECOMES_PERMANENT, expiryOf } from "./expiry.js";
 import { Rows } from "./list.js";
-import { bytesOf, dump, endOf, keyPath, text, withEnds } from "./values.js";
+import { bytesOf, dump, endOf, keyLink, keyPath, text, withEnds } from "./values.js";
 
 const PAGE = 20;
 const DELETED_KEYS = 100;
@@ -100,8 +100,8 @@ export function versions(key, report, signal) {
       const current = entries?.[0];
       if (current && (current.Value ?? "") === version.Value && current.Flags === version.Flags) return propose({ text: `${key} already has this value.`, signal });
       const act = async () => {
-        const response = await request(`${keyPath(key)}&cas=${current?.ModifyIndex ?? 0}&flags=${version.Flags}`, { method: "PUT", body: bytesOf(version) });
-        if (!(await response.json())) throw new Error("the key was modified concurrently. Cancel, and compare again.");
+        const isWritten = await write("PUT", `${keyPath(key)}&cas=${current?.ModifyIndex ?? 0}&flags=${version.Flags}`, bytesOf(version));
+        if (!isWritten) throw new Error("the key was modified concurrently. Cancel, and compare again.");
         done.textContent = `Restored the version of index ${version.Index}.`;
       };
       const warning = version.Held ? "A session or lease holds this key." : version.isEphemeral && "This value had a TTL, or belonged to a session or lease. The restored key will be permanent.";
@@ -166,7 +166,7 @@ export function deletedKeys(directory, prefix, signal) {
     labelled: true,
     columns: ["Key", "Deleted", "By"],
     id: ({ Key }) => Key,
-    row: (version) => [link(version.Key.slice(directory.length) || version.Key, "keys", ...version.Key.split("/")), clock(version.Time), author(version)],
+    row: (version) => [keyLink(version.Key.slice(directory.length) || version.Key, version.Key), clock(version.Time), author(version)],
   });
   const note = h("p", { class: "empty" }, "Loading…");
   const older = h("button", { type: "button", hidden: true, onclick: scan }, "Show older");

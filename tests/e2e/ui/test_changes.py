@@ -77,8 +77,7 @@ def test_key_that_expires_during_an_edit_does_not_return_as_permanent(page: Page
         client.kv_delete("brief")
         wait_for(lambda: "Expires at" not in page.text(), "the editor to see the deletion")
         page.click("Compare and save…")
-        page.click("Save it")
-        page.wait_for_text("Invalid ttl")
+        page.wait_for_text("Invalid TTL")
         assert client.kv_get("brief") is None
 
 

@@ -189,8 +189,8 @@ def test_edit_shows_a_diff_and_never_overwrites_a_concurrent_write(page: Page, c
     page.click("Save it")
     page.wait_for_text("modified concurrently")
     page.click("Compare and save…")
-    assert (page.text(".gone"), page.text(".new")) == ("yellow", "blue")
-    page.click("Save it")
+    assert (page.text("[aria-label=Changes] .gone"), page.text("[aria-label=Changes] .new")) == ("yellow", "blue")
+    page.click("Overwrite their change")
     page.wait_for_text("Saved.")
     assert cluster.coordctl("kv", "get", "config/color") == "red\ngreen\nblue"
 
