@@ -55,9 +55,9 @@ function proposeEnd(node, id, reason, signal) {
 export function drainButton(node, id, reason, signal) {
   const drained = reason !== undefined;
   // A table's row keeps its first listener when it is redrawn, so the state is read from the element.
-  const onclick = ({ currentTarget: { dataset } }) => ("drained" in dataset ? proposeEnd(dataset.node, id, dataset.reason ?? "", signal) : proposeDrain(dataset.node, id, signal));
+  const onclick = ({ currentTarget: { dataset } }) => ("drained" in dataset ? proposeEnd(node, id, dataset.reason ?? "", signal) : proposeDrain(node, id, signal));
   const text = drained ? "End drain" : id ? "Drain" : "Drain host";
-  return h("button", { type: "button", "data-node": node, "data-drained": drained, "data-reason": reason, "aria-label": `${text}: ${subjectOf(node, id)}`, onclick }, `${text}…`);
+  return h("button", { type: "button", "data-drained": drained, "data-reason": reason, "aria-label": `${text}: ${subjectOf(node, id)}`, onclick }, `${text}…`);
 }
 
 /** Return a list of a node's drains, including those whose instance is gone. Its `show` takes the node's checks. */
