@@ -7,7 +7,8 @@ export const PENDING = "Waiting for the cluster. The request can no longer be ca
 
 export function failureText(error) {
   if (!(error instanceof UnknownOutcome)) return `Failed: ${error.message}`;
-  return `The outcome is unknown: ${error.message.replace(/\.?\s*$/, "")}. The change may have been applied, or may still be. Check before you try again.`;
+  const [cause] = error.message.split(/;|\.?\s*$/); // the agent's text may go on to say the same as ours
+  return `The outcome is unknown: ${cause}. The change may have been applied, or may still be. Check before you try again.`;
 }
 
 /**
