@@ -63,7 +63,7 @@ Fence: lock token
 FinishRestore: id portions
 FireEvent: id name payload node_filter service_filter tag_filter
 FollowKeys: prefix source
-ForceLockRelease: if_session name reason token
+ForceLockRelease: name reason token if_session
 ForgetAside: prefix
 ForgetCommits: group ids
 Grants: policies services nodes templates
