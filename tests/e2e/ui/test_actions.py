@@ -15,9 +15,7 @@ from selenium.webdriver.support.select import Select
 from coordd.client import Client
 from coordd_cli.core.parsing.values import milliseconds
 from tests.e2e.ui.browser import DevCluster, Page, dev
-from tests.e2e.ui.test_access import field, fill, press_escape
-from tests.e2e.ui.test_login import method
-from tests.support.oidc_provider import oidc_provider
+from tests.support.oidc_provider import CLIENT_ID, oidc_provider
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
@@ -62,6 +60,15 @@ def client(cluster: DevCluster) -> Iterator[Client]:
 def value_of(client: Client, key: str) -> bytes | None:
     pair = client.kv_get(key)
     return pair and pair.value
+
+
+def field(page: Page, label: str) -> WebElement:
+    return page.driver.find_element(By.XPATH, f"//dialog//label[starts-with(normalize-space(), '{label}')]/*")
+
+
+def fill(page: Page, label: str, text: str) -> None:
+    field(page, label).clear()
+    field(page, label).send_keys(text)
 
 
 def editor(page: Page) -> WebElement:
@@ -229,7 +236,7 @@ def test_sent_drain_cannot_be_cancelled(page: Page, cluster: DevCluster) -> None
     page.click("Drain the host")
     page.click("Cancel")
     for _ in range(2):
-        press_escape(page)
+        webdriver.ActionChains(page.driver).send_keys(Keys.ESCAPE).perform()
     assert PENDING in page.text("dialog")
     end_response(page, "lose")
     page.wait_for_text("The outcome is unknown", where="dialog")
@@ -257,7 +264,13 @@ def test_force_replaces_only_the_drain_that_the_dialog_names(page: Page, cluster
 def test_rename_of_a_bound_role_needs_a_confirmation(page: Page, cluster: DevCluster) -> None:
     cluster.put("/v1/acl/role", {"Name": "sso-ops"})
     with oidc_provider() as provider:
-        cluster.put("/v1/acl/auth-method", method(provider))
+        config = {
+            "OIDCDiscoveryURL": provider.url,
+            "OIDCClientID": CLIENT_ID,
+            "ListClaimMappings": {"groups": "groups"},
+        }
+        config["JWTSupportedAlgs"] = [provider.signer.algorithm]
+        cluster.put("/v1/acl/auth-method", {"Name": "sso", "Type": "jwt", "MaxTokenTTL": "8h", "Config": config})
     rule = {"AuthMethod": "sso", "Selector": '"ops" in list.groups', "BindType": "role", "BindName": "sso-ops"}
     cluster.put("/v1/acl/binding-rule", rule)
     page.open("access/role/sso-ops")

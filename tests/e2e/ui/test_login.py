@@ -434,6 +434,37 @@ def test_logout_revokes_the_token_or_reports_a_failure(page: Page, cluster: DevC
     assert (secret_of(page), own_token(cluster, secret), page.text("dialog")) == ("", None, "")
 
 
+def test_logout_ends_the_drafts_and_views_of_every_tab(page: Page) -> None:
+    view = "keys/config/color"
+
+    def values() -> list[str]:
+        return list(page.driver.execute_script("return [...document.querySelectorAll('textarea')].map((a) => a.value)"))
+
+    def type_draft() -> None:
+        page.wait_for_text("Changed at index")
+        page.driver.find_element(By.TAG_NAME, "textarea").send_keys(" draft")
+
+    assert log_in(page, view) == ""
+    type_draft()
+    page.open_dialog("Delete…")
+    first = page.driver.current_window_handle
+    with new_tab(page) as second:
+        page.open(view)
+        type_draft()
+        secret = secret_of(page)
+        open_token_dialog(page)
+        wait_for(lambda: "Log out" in page.text("dialog"), "the button")
+        page.click("Log out")
+        wait_for(lambda: secret_of(page) != secret, "the logout")
+        for tab in (second, first):
+            page.driver.switch_to.window(tab)
+            wait_for(lambda: (secret_of(page), values(), page.text("dialog")) == ("", [""], ""), "an empty view")
+        page.driver.switch_to.window(second)
+        assert log_in(page, view) == ""
+        page.driver.switch_to.window(first)
+        wait_for(lambda: values() == ['"red"'], "the stored value, with the new login")
+
+
 def test_token_dialog_does_not_wait_for_the_agent(page: Page, cluster: DevCluster) -> None:
     set_secret(page, cluster.token)
     page.open(VIEW)
