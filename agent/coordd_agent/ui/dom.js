@@ -13,7 +13,7 @@ export function h(tag, properties = {}, ...children) {
 }
 
 /** From good to bad. */
-export const STATUSES = ["passing", "maintenance", "warning", "critical"];
+export const STATUSES = ["passing", "unknown", "maintenance", "warning", "critical"];
 
 const worst = (statuses) => STATUSES[Math.max(0, ...statuses.map((status) => STATUSES.indexOf(status)))];
 
@@ -48,11 +48,13 @@ export function since(time) {
   return h("small", { class: "since", title: at.toLocaleString() }, ` since ${at.toLocaleString(undefined, { ...day, hourCycle: "h23", hour: "2-digit", minute: "2-digit" })}`);
 }
 
-/** When the aggregate status began: with the first failing check, or with the last check to recover. */
+/**
+ * When the aggregate status began, which is with the first failing check. The checks don't say since when all is passing, because
+ * a drain or a failing check that has been removed leaves no time behind.
+ */
 export function sinceOf(checks, status) {
   const times = checks.filter((check) => statusOf([check]) === status).map((check) => check.Since);
-  if (!times.every(Boolean)) return "";
-  return times.sort().at(status === "passing" ? -1 : 0);
+  return status !== "passing" && times.every(Boolean) ? times.sort()[0] : "";
 }
 
 /** A name, with the reason for its status below it. */

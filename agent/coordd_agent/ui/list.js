@@ -14,7 +14,7 @@ const late = new Map();
 let pressed = false;
 let longest;
 
-function unlessPressed(owner, draw) {
+export function unlessPressed(owner, draw) {
   if (pressed) return late.set(owner, draw);
   late.delete(owner);
   draw();
@@ -43,7 +43,7 @@ export const worstFirst = (items) => items.toSorted((one, other) => STATUSES.ind
  * Change `old` into what `made` shows. Elements of the same kind stay, and so do the focus in them, a click that has begun on them, and
  * whether details are open.
  */
-function become(old, made) {
+export function become(old, made) {
   if (old.nodeName !== made.nodeName) return old.replaceWith(made);
   if (old.nodeType === Node.TEXT_NODE) {
     if (old.data !== made.data) old.data = made.data;
@@ -105,6 +105,7 @@ export class Rows {
     const row = h("tbody", { "data-id": this.id(item) }, h("tr", {}, cells.map((cell, place) => h("td", { "data-label": this.columns[place] }, cell))));
     if (this.more) row.append(h("tr", { class: "more" }, h("td", { colspan: cells.length }, this.more(item))));
     if (!old) return row;
+    if (this.more && cells[0].open) old.querySelector("details").open = true; // an item that has just failed
     become(old, row);
     return old;
   }

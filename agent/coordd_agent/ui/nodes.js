@@ -3,7 +3,10 @@ import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, instanceNamer, isServer, 
 import { badge, copyable, facts, fields, fixed, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
 import { drainButton, drainList, isDrained, isRecord } from "./drains.js";
 import { List } from "./list.js";
-import { checkRows, followWithTimes, healthChecks, instances, ordered, restartList, timelineLink } from "./services.js";
+import { checkRows, followWithTimes, healthChecks, instances, ordered, outputNote, restartList, timelineLink } from "./services.js";
+
+/** Return a string that collates as the version does: 0.9.0, 0.10.0.dev0, 0.10.0rc1, 0.10.0. */
+const versionOrder = (version) => version.replace(/^(\d+(?:\.\d+)*)(.*)/, (_, release, suffix) => `${release} ${suffix.replace(".dev", "0 ") || "z"}`);
 
 export function nodes(main, _, report, signal) {
   let found = null;
@@ -11,7 +14,7 @@ export function nodes(main, _, report, signal) {
   let versions = null;
   const list = new List({
     columns: ["Node", "Status", "Address", "Version", "Meta"],
-    sorts: { Node: (one) => one.Node, Address: (one) => one.Address, Version: (one) => one.version, Meta: (one) => facts(one.Meta) },
+    sorts: { Node: (one) => one.Node, Address: (one) => one.Address, Version: (one) => versionOrder(one.version), Meta: (one) => facts(one.Meta) },
     id: (one) => one.Node,
     row: (one) => [withReason(link(one.Node, "nodes", one.Node), one.reason), [badge(one.status), since(one.from)], copyable(one.Address), fixed(one.version), facts(one.Meta)],
     words: (one) => [one.Node, one.Address, facts(one.Meta)].join(" "),
@@ -52,9 +55,8 @@ export function node(main, [name], report, signal) {
   const services = instances("Service", serviceLink, "No service is registered on this node.", signal);
   const restarts = restartList();
   const drains = drainList(signal);
-  const drain = drainButton(name, "", undefined, signal);
-  drain.hidden = true;
-  const parts = h("section", { hidden: true }, drains.element, checks.element, restarts.element, h("h2", {}, "Services"), services.element);
+  const drain = h("span", { hidden: true });
+  const parts = h("section", { hidden: true }, drains.element, checks.element, restarts.element, h("h2", {}, "Services"), services.element, outputNote());
   main.append(h("h1", {}, link("Nodes", "nodes"), " / ", name), about, h("p", { class: "line" }, timelineLink("node", name), drain), parts);
   let found = null;
   let states = null;
@@ -91,6 +93,8 @@ export function node(main, [name], report, signal) {
   };
   const takeNode = (one) => {
     if (one && one.Node.ModifyIndex !== found?.Node.ModifyIndex) readVersion();
+    // The address may spell the name in another case than the catalog, whose spelling a drain needs.
+    if (one && one.Node.Node !== found?.Node.Node) drain.replaceChildren(drainButton(one.Node.Node, "", undefined, signal));
     found = one;
     if (!one) about.replaceChildren(h("p", { class: "empty" }, "There is no such node, or this token may not see it."));
     if (!servers && Object.values(one?.Services ?? {}).some(isServer)) {

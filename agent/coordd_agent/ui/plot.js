@@ -1,4 +1,4 @@
-import { h } from "./dom.js";
+import { clock, h } from "./dom.js";
 
 const [WIDTH, HEIGHT] = [300, 80];
 const MIN_SPAN_MS = 60_000;
@@ -12,7 +12,9 @@ const svg = (tag, attributes, ...children) => {
 
 const formatValue = (value) => (value ?? 0).toLocaleString(undefined, { maximumFractionDigits: value < 10 ? 1 : 0 });
 
-/** Lines of [age in ms, value or null] over time, the newest on the right. */
+const timeOf = (age) => clock(new Date(Date.now() - age).toISOString());
+
+/** Lines of [age in ms, value or null] over time, the newest on the right. The axis has times of day, which stay true if the plot is never redrawn. */
 export function plot(title, unit, ...lines) {
   const all = lines.flat();
   const span = Math.max(MIN_SPAN_MS, ...all.map(([age]) => age));
@@ -30,7 +32,7 @@ export function plot(title, unit, ...lines) {
     h("figcaption", {}, title),
     h("strong", {}, newest),
     svg("svg", { viewBox: `0 -2 ${WIDTH} ${HEIGHT + 4}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${newest}, max ${formatValue(max)}${unit}` }, ...paths),
-    h("small", {}, h("span", {}, `${Math.round(span / 60_000)} min ago`), h("span", {}, `max ${formatValue(max)}${unit}`), h("span", {}, "now")),
+    h("small", {}, h("span", {}, timeOf(span)), h("span", {}, `max ${formatValue(max)}${unit}`), h("span", {}, timeOf(0))),
   );
 }
 

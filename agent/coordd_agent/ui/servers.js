@@ -11,7 +11,7 @@ export function servers(main, _, report, signal) {
     labelled: true,
     columns: ["Server", "State", "Role", "Address", "Zone", "Last entry", "Behind by", "Last contact", "Version"],
     id: (one) => one.name,
-    row: (one) => [one.name, badge(one.good ? "passing" : "critical", one.state), fixed(one.role), copyable(one.address), one.zone, fixed(one.match), fixed(one.behind), fixed(one.heard), fixed(one.version)],
+    row: (one) => [one.name, badge(one.status, one.state), fixed(one.role), copyable(one.address), one.zone, fixed(one.match), fixed(one.behind), fixed(one.heard), fixed(one.version)],
   });
   const tolerance = h("p", { class: "facts loading" }, "Loading…");
   const advice = h("ul", { class: "advice" });
@@ -21,7 +21,7 @@ export function servers(main, _, report, signal) {
     tolerance.className = FailureTolerance ? "facts" : "warning";
     const newest = Math.max(...Servers.map((one) => one.Match ?? 0));
     rows.show(Servers.map((one) => described(one, newest)));
-    tolerance.textContent = Leader.term ? tolerated(FailureTolerance, Servers.filter((one) => one.Voter).length) : "";
+    tolerance.textContent = Leader.term && Servers.some((one) => "Healthy" in one) ? tolerated(FailureTolerance, Servers.filter((one) => one.Voter).length) : "";
     advice.replaceChildren(...Advice.map((text) => h("li", {}, text)));
     if (History.length) plots.replaceChildren(...drawn(History)); // without a leader the last ones stay
   };
@@ -62,16 +62,17 @@ function tolerated(voters, all) {
 
 function described(one, newest) {
   const heard = one.ContactMs == null ? "" : ago(one.ContactMs);
-  const good = one.Healthy !== false && !one.DiskFull;
+  // A leader that was just elected does not know the servers' health yet.
+  const status = one.DiskFull || one.Healthy === false ? "critical" : one.Healthy ? "passing" : "unknown";
   return {
     name: one.Name,
-    good,
-    state: one.DiskFull ? "disk full" : good ? "healthy" : one.ContactMs == null ? "missing" : "unhealthy",
+    status,
+    state: one.DiskFull ? "disk full" : one.Healthy ? "healthy" : status === "unknown" ? status : one.ContactMs == null ? "missing" : "unhealthy",
     role: one.Leader ? "leader" : one.Voter ? "voter" : one.Standby ? "standby" : "learner",
     address: one.Address,
     zone: one.Zone ?? "",
-    match: one.Match == null ? "" : one.Match.toLocaleString(),
-    behind: one.Match == null ? "" : Math.max(0, newest - one.Match).toLocaleString(),
+    match: one.Match ? one.Match.toLocaleString() : "", // 0 means that the leader does not know
+    behind: one.Match ? Math.max(0, newest - one.Match).toLocaleString() : "",
     heard: one.Leader ? "" : heard,
     version: one.Version ?? "",
   };

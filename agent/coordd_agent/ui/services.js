@@ -1,18 +1,14 @@
-import { follow, get, repeat } from "./reads.js";
-import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers, checkName, instanceNamer, isServer } from "./consul.js";
+import { follow, get, onOutage, repeat } from "./reads.js";
+import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers, checkName, instanceNamer, isServer, serverStatus } from "./consul.js";
 import { badge, command, copyable, facts, h, link, ofInstance, reasonOf, since, sinceOf, statusOf, withReason } from "./dom.js";
-import { drainButton, drainReason, isRecord } from "./drains.js";
+import { drainButton, drainReason, isDrained, isRecord } from "./drains.js";
 import { List, Rows, worstFirst } from "./list.js";
 
-const SERVERS_EVERY_MS = 10_000;
 const RESTARTS_EVERY_MS = 10_000; // polled, because a blocking query would read all passing checks after every change
 const RESTARTS_SLOWDOWN = 50; // in a large catalog, a tab uses at most 2 % of the agent's time
 const TICKET = "_restart:";
 /** The colour of each phase of a restart, worst first. */
 const PHASES = new Map([["failed", "critical"], ["running", "maintenance"], ["waiting", "maintenance"]]);
-
-/** "1 node", "2 nodes" */
-const counted = (count, word) => `${count.toLocaleString()} ${word}${count === 1 ? "" : "s"}`;
 
 /** `coordctl services restart` publishes a ticket: a passing node check whose notes begin with the restart's phase. */
 const phaseOf = (check) => !check.ServiceID && check.CheckID.startsWith(TICKET) && [...PHASES.keys()].find((phase) => check.Notes?.startsWith(phase));
@@ -40,14 +36,24 @@ export function restartList() {
   return { element, show };
 }
 
+/**
+ * Return a function that gives a service's status from a response of `/v1/coordd/troubles`, or from null before the first one. That a
+ * service has no trouble proves nothing if the token may not see all nodes. Its second argument says that the service stands for the servers.
+ */
+export function serviceStatuses(troubles) {
+  const known = new Map(troubles?.Services.map(({ Name, Status }) => [Name, Status]));
+  return (name, isOfServers) => {
+    const status = known.get(name) ?? (troubles?.SeesAllNodes ? "passing" : "unknown");
+    return isOfServers ? serverStatus(status) : status;
+  };
+}
+
 export function services(main, _, report, signal) {
   let found = null;
   let troubles = null;
-  let servers = null;
   let hasServers = null; // whether the service `consul` stands for the servers
   let tickets = [];
   const restarts = restartList();
-  const verdict = h("p", { class: "verdict", role: "status" });
   const list = new List({
     columns: ["Service", "Status", "Tags"],
     sorts: { Service: ({ label }) => label, Tags: ({ tags }) => tags.join() },
@@ -60,22 +66,24 @@ export function services(main, _, report, signal) {
     words: ({ name, label, tags }) => [name, label, ...tags].join(" "),
     empty: "There are no services, or none that this token may see.",
   });
+  const partial = h("p", { class: "facts", hidden: true }, "This token may not read all nodes, so the health of their instances is unknown.");
   const next = h("p", { hidden: true }, "Register a service of your own: ", command("coordctl services register web --port 8080"));
-  main.append(h("h1", {}, "Services"), verdict, restarts.element, list.element, next);
+  main.append(h("h1", {}, "Services"), partial, restarts.element, list.element, next);
   const draw = () => {
     if (!found || !troubles || hasServers === null) return;
     const known = new Map(troubles.Services.map((one) => [one.Name, one]));
+    const statusFor = serviceStatuses(troubles);
     const items = found.map(([name, tags]) => {
       const one = known.get(name);
       const label = name === SERVERS_SERVICE && hasServers ? SERVERS_LABEL : name;
-      return { name, label, tags, status: one?.Status ?? "passing", reason: one?.Reason, serving: one?.Serving, instances: one?.Instances, from: one?.Since };
+      return { name, label, tags, status: statusFor(name, label !== name), reason: one?.Reason, serving: one?.Serving, instances: one?.Instances, from: one?.Since };
     });
     list.show(items.sort((one, other) => (one.label < other.label ? -1 : 1)));
     next.hidden = items.some(({ name, label }) => name === label);
     restarts.show(tickets);
-    verdict.replaceChildren(items.length ? healthSummary(items, troubles.Nodes, servers, tickets) : "");
+    partial.hidden = troubles.SeesAllNodes || !items.length;
   };
-  // The instances are read after each change, because a blocking query would take another of the browser's few connections.
+  // The instances are read after each change, which costs less than polling them.
   const take = async (names) => {
     const latest = (found = Object.entries(names ?? {}));
     draw();
@@ -85,26 +93,9 @@ export function services(main, _, report, signal) {
   };
   follow("/v1/catalog/services", take, report, signal);
   follow("/v1/coordd/troubles", (all) => ((troubles = all), draw()), report, signal);
-  // If the token may not read the servers, summarize everything else.
-  repeat("/v1/coordd/servers", (all) => ((servers = all), draw()), () => {}, signal, SERVERS_EVERY_MS);
+  onOutage(draw, signal);
   const filter = encodeURIComponent(`"${TICKET}" in CheckID`);
   repeat(`/v1/health/state/passing?stale&filter=${filter}`, (all) => ((tickets = all), draw()), () => {}, signal, RESTARTS_EVERY_MS, RESTARTS_SLOWDOWN);
-}
-
-/** A one-line health summary that reports only the worst problem. */
-function healthSummary(services, nodes, servers, tickets) {
-  const missing = (servers?.Servers ?? []).filter((one) => one.Healthy === false);
-  for (const [status, words, others] of [["critical", " down", missing], ["warning", " with warnings", []]]) {
-    const found = [
-      [services.filter((one) => one.status === status), "service"],
-      [nodes.filter((one) => one.Status === status), "node"],
-      [others, "server"],
-    ].filter(([all]) => all.length);
-    const parts = found.map(([all, word], place) => [place ? ", " : "", word === "service" ? counted(all.length, word) : link(counted(all.length, word), `${word}s`)]);
-    if (found.length) return badge(status, [parts, words]);
-  }
-  const failed = tickets.filter((ticket) => phaseOf(ticket) === "failed").length;
-  return failed ? badge("warning", `${counted(failed, "restart")} failed`) : badge("passing", "All healthy");
 }
 
 const MONITORS = "/v1/health/service/consul-esm?passing&stale";
@@ -122,10 +113,14 @@ export const checkRows = () =>
     row: (check) => [withReason(checkName(check), unmonitoredNote(check)), [badge(check.status), since(check.Since)], h("pre", {}, [check.Notes, check.Output].filter(Boolean).join("\n"))],
   });
 
+export const outputNote = () => h("p", { class: "facts" }, "While a check keeps its status, its output can be out of date: by default, up to five minutes.");
+
 /** Checks for `checkRows`, failing ones first. */
 export const ordered = (checks) => worstFirst(checks.map((check) => ({ ...check, status: statusOf([check]) })));
 
 const HAVE_COLUMNS = ["ID", "Service", "Address", "Port", "Ports", "Tags", "CreateIndex", "ModifyIndex"];
+
+const hostDrainNote = (checks) => isDrained(checks, "") && ["The whole host is drained", drainReason(checks, "")].filter(Boolean).join(": ");
 
 const isUsual = (name, value) => name === "Weights" && value.Passing === 1 && value.Warning === 1;
 
@@ -137,7 +132,7 @@ export const instances = (column, of, empty, signal) =>
     // Servers that share a node also share their id, and differ only in the port.
     id: ({ Node, Service }) => `${Node.Node}/${Service.ID}${Service.ID === SERVERS_SERVICE ? `:${Service.Port}` : ""}`,
     row: ({ name, Node, Service, Checks, status, ...more }) => [
-      withReason(name, reasonOf(Checks) || unmonitoredNote(Checks.find((check) => check.isUnmonitored))),
+      withReason(name, hostDrainNote(Checks) || reasonOf(Checks) || unmonitoredNote(Checks.find((check) => check.isUnmonitored))),
       [badge(status), since(sinceOf(ofInstance(Checks), status))],
       of({ Node, Service, ...more }),
       withReason(copyable(address(Service.Address || Node.Address, Service.Port)), namedPorts(Service)),
@@ -166,8 +161,8 @@ function address(host, port) {
 /** Includes the status, so that the previous status's time is never shown next to a new one. */
 const timeKey = ({ Node, CheckID, Status }) => [Node, CheckID, Status].join("/");
 
-/** Follow what has checks, each with the time since when it has its status. These times are asked for after each change: waiting for them
- * would take another of the few connections that a browser has. A check that needs a monitor gets `isUnmonitored` while no passing
+/** Follow what has checks, each with the time since when it has its status. These times are asked for after each change: that costs
+ * less than polling them. A check that needs a monitor gets `isUnmonitored` while no passing
  * monitor is visible. */
 export function followWithTimes(path, which, show, report, signal) {
   let found = null;
@@ -212,7 +207,7 @@ export function service(main, [name], report, signal, setTitle) {
   const toServers = h("a", { href: "#/servers", hidden: true }, "Show servers");
   const beside = h("p", { class: "line" }, toTimeline, toServers);
   const restarts = restartList();
-  main.append(h("h1", {}, link("Services", "services"), " / ", heading), beside, restarts.element, list.element);
+  main.append(h("h1", {}, link("Services", "services"), " / ", heading), beside, restarts.element, list.element, outputNote());
   dashboard(name).then((found) => beside.append(found), () => {});
   let found = [];
   const withName = instanceNamer(() => show(found), signal);

@@ -105,7 +105,8 @@ def test_tokens_are_created_explained_and_deleted(driver: webdriver.Chrome, tmp_
         text = page.text()
         assert text.index("acl default allow") < text.index("acl bootstrap") < text.index("acl default deny")
         page.go("services")
-        page.wait_for_text("All healthy", "coordctl services register")
+        page.wait_for_text("coordctl services register")
+        page.wait_for_text("All healthy", where="#status")
         page.go("servers")
         page.wait_for_text("Single server: no fault tolerance")
         management = json.loads(cluster.coordctl("--output", "json", "acl", "bootstrap"))["secret"]

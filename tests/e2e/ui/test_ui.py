@@ -129,7 +129,7 @@ def test_hidden_tab_frees_its_connections(page: Page) -> None:
         new BroadcastChannel("question").onmessage = () => new BroadcastChannel("answer").postMessage(blocking);"""
     )
     page.go("nodes")
-    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the blocking queries")
+    wait_for(lambda: page.driver.execute_script("return blocking") == 1, "the blocking query")
     first = page.driver.current_window_handle
     page.driver.switch_to.new_window("tab")
     try:
@@ -140,7 +140,7 @@ def test_hidden_tab_frees_its_connections(page: Page) -> None:
     finally:
         page.driver.close()
         page.driver.switch_to.window(first)
-    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the queries to resume")
+    wait_for(lambda: page.driver.execute_script("return blocking") == 1, "the query to resume")
     assert page.text("#state") == ""
 
 
@@ -355,11 +355,12 @@ def test_status_shows_the_time_of_its_last_change(page: Page, cluster: DevCluste
 
 def test_service_in_maintenance_is_not_down_and_shows_the_reason(page: Page, cluster: DevCluster) -> None:
     page.open("services")
-    page.wait_for_text("1 service down")
+    page.wait_for_text("problem", "service db", where="#status")
     cluster.coordctl("services", "maintenance", "on", "db", "--reason", "new disks")
-    page.wait_for_text("All healthy", "maintenance", "new disks")
+    page.wait_for_text("maintenance", "new disks")
+    assert "critical" not in page.text("table")
     cluster.coordctl("services", "maintenance", "off", "db")
-    page.wait_for_text("1 service down")
+    page.wait_for_text("critical", where="table")
 
 
 def test_host_and_instance_are_drained_and_records_are_no_checks(page: Page, cluster: DevCluster) -> None:
@@ -434,7 +435,7 @@ def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None
     try:
         for name in ("api", "api", "other"):
             cluster.put("/v1/catalog/register", {**node, "Service": {"ID": str(uuid.uuid4()), "Service": name}})
-        for phase, verdict in (("waiting", "All healthy"), ("running", "All healthy"), ("failed", "1 restart failed")):
+        for phase in ("waiting", "running", "failed"):
             ticket = {"CheckID": "_restart:api", "Name": "ticket", "Status": "passing", "Output": HOSTILE}
             cluster.put("/v1/catalog/register", {**node, "Check": {**ticket, "Notes": f"{phase} since 12:00"}})
             for view in ("nodes/h2", "services/api", "services"):
@@ -442,7 +443,6 @@ def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None
                 page.wait_for_text(phase, where=".restarts")
                 assert page.text(".restarts") == f"Restart {phase}: api on h2\n{HOSTILE}"
                 assert "ticket" not in page.text()
-            page.wait_for_text(verdict, where=".verdict")
         page.open("services/other")
         page.wait_for_text("h2")
         assert page.text(".restarts") == ""

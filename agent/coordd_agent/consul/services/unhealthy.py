@@ -12,6 +12,7 @@ from coordd.messages.client import ReadResult
 from coordd.messages.durations import moment
 from coordd.messages.query import (
     ListChecks,
+    ListNodes,
     ListServices,
     Query,
     ServiceNames,
@@ -38,7 +39,10 @@ async def _troubles(request: Request) -> Answer:
     services = {service.name: service for service in result.services}
     if servers := await entries_if_unhealthy(request):
         services.setdefault(SERVERS, trouble_of(SERVERS, [entry.status for entry in servers], ""))
+    # An instance on a hidden node may be failing, so a service that is not listed need not be healthy.
+    hides_nodes = request.cluster.has_filtered_read and (await request.cluster.read(ListNodes(only_index=True))).filtered
     shown: Json = {
+        "SeesAllNodes": not hides_nodes,
         "Nodes": [
             {"Name": node.name, "Status": node.status, "Reason": node.reason, "Since": moment(node.since)}
             for node in result.nodes

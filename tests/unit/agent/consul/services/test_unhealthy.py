@@ -41,6 +41,7 @@ async def test_only_a_critical_node_fails_its_instances(consul: ConsulApi) -> No
     await consul.cluster.apply(on("n1", "", check("warning")))
     unhealthy = (await consul.get("/v1/coordd/troubles")).json
     since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
+    assert unhealthy.pop("SeesAllNodes")
     assert unhealthy == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
     await consul.cluster.apply(on("n1", "", check("critical")))
     assert await services(consul) == {"web": ("critical", 0, 1)}
