@@ -206,3 +206,12 @@ export function repeat(path, show, report, signal, ms, slowdown = 0, maxMs = Inf
   const take = ({ body, tookMs }) => (show(body), Math.max(ms, Math.min(maxMs, slowdown * tookMs)));
   return keepCurrent({ path, report, signal, needsServer: /[?&]stale\b/.test(path), fetchNext: () => poll(path, { signal, allowed: [] }), take });
 }
+
+/** Fetch one JSON document, and retry until that succeeds. Once `signal` is aborted, the promise never settles. */
+export function getWithRetries(path, report, signal) {
+  const { promise, resolve } = Promise.withResolvers();
+  const done = new AbortController();
+  repeat(path, (body) => (done.abort(), resolve(body)), report, AbortSignal.any([done.signal, signal]), MAX_DELAY_MS);
+  signal.addEventListener("abort", () => report(path, null), { signal: done.signal });
+  return promise;
+}
