@@ -23,7 +23,13 @@ const LEADER_TIMEOUT_MS = 3_500;
 const AGENT_TIMEOUT_MS = 2_500;
 
 const events = new EventTarget();
-document.addEventListener("visibilitychange", () => events.dispatchEvent(new Event("change")));
+/** Aborted when the tab is hidden or shown, so that a hidden tab holds no connection. */
+let visibility = new AbortController();
+document.addEventListener("visibilitychange", () => {
+  visibility.abort();
+  visibility = new AbortController();
+  events.dispatchEvent(new Event("change"));
+});
 
 /** Wait for an event, for `signal` to be aborted, or for `ms` if given. The event "change" means an outage's start or end, or a hidden or shown tab. */
 function next(type, signal, ms) {
@@ -79,26 +85,26 @@ async function read(path, { signal, timeoutMs = RESPONSE_TIMEOUT_MS, allowed = [
 export const get = async (path) => (await read(path)).body;
 
 /** Return what is lost, or "". The probes carry no token, so an expired one does not matter. */
-async function probe() {
+async function probe(signal) {
   try {
     // During an outage the probe waits longer, so that a slow link still recovers.
-    const { body: leader } = await read("/v1/status/leader", { secret: "", timeoutMs: lost ? RESPONSE_TIMEOUT_MS : LEADER_TIMEOUT_MS });
+    const { body: leader } = await read("/v1/status/leader", { secret: "", signal, timeoutMs: lost ? RESPONSE_TIMEOUT_MS : LEADER_TIMEOUT_MS });
     return leader ? "" : "leader";
   } catch (error) {
     if (error instanceof ApiError && error.status < 500) return lost; // a refusal, as by a proxy, says nothing about the cluster
-    return read("/ui/settings.json", { secret: "", timeoutMs: AGENT_TIMEOUT_MS }).then(() => "servers", () => "agent");
+    return read("/ui/settings.json", { secret: "", signal, timeoutMs: AGENT_TIMEOUT_MS }).then(() => "servers", () => "agent");
   }
 }
 
 /** Keep `outage()` up to date for the lifetime of the page. */
 export async function watchCluster() {
-  const { signal } = new AbortController();
   for (;;) {
-    if (!document.hidden) {
-      const [before, began] = [lost, Date.now()];
-      lost = await probe();
-      if (!lost) confirmedAt = began;
-      if (lost !== before) events.dispatchEvent(new Event("change"));
+    const { signal } = visibility;
+    const began = Date.now();
+    const result = document.hidden ? null : await probe(signal);
+    if (result !== null && !signal.aborted) {
+      if (!result) confirmedAt = began;
+      if (result !== lost) (lost = result), events.dispatchEvent(new Event("change"));
     }
     await next("change", signal, PROBE_EVERY_MS);
   }
@@ -150,11 +156,12 @@ async function keepCurrent({ path, report, signal, needsServer, fetchNext, take 
       await next("change", signal);
       continue;
     }
+    const attempt = AbortSignal.any([signal, visibility.signal]);
     let response;
     try {
-      response = await fetchNext(needsFresh);
+      response = await fetchNext(needsFresh, attempt);
     } catch (error) {
-      if (signal.aborted) return;
+      if (attempt.aborted) continue;
       fail(Object.assign(error, { asOf }));
       await next("change", signal, backoff * (0.5 + Math.random() / 2));
       backoff = Math.min(2 * backoff, MAX_DELAY_MS);
@@ -188,7 +195,7 @@ export async function follow(path, show, report, signal) {
   const mayBlock = () => document.hasFocus() && [...followers].find((other) => !other.signal.aborted) === follower;
   let index = 0;
   let shown; // a change of permissions can change the text and keep the index
-  const fetchNext = (needsFresh) => (index && !needsFresh && mayBlock() ? block(stale, index, signal) : poll(stale, { signal }));
+  const fetchNext = (needsFresh, attempt) => (index && !needsFresh && mayBlock() ? block(stale, index, attempt) : poll(stale, { signal: attempt }));
   const take = ({ headers, text, body, tookMs }, needsFresh) => {
     const now = Number(headers.get("X-Consul-Index"));
     if (needsFresh || !index || now !== index || text !== shown) show(body);
@@ -204,7 +211,7 @@ export async function follow(path, show, report, signal) {
 /** Poll an endpoint that has no blocking queries, every `ms`. A costly read waits `slowdown` times as long as it took, up to `maxMs`. */
 export function repeat(path, show, report, signal, ms, slowdown = 0, maxMs = Infinity) {
   const take = ({ body, tookMs }) => (show(body), Math.max(ms, Math.min(maxMs, slowdown * tookMs)));
-  return keepCurrent({ path, report, signal, needsServer: /[?&]stale\b/.test(path), fetchNext: () => poll(path, { signal, allowed: [] }), take });
+  return keepCurrent({ path, report, signal, needsServer: /[?&]stale\b/.test(path), fetchNext: (_, attempt) => poll(path, { signal: attempt, allowed: [] }), take });
 }
 
 /** Fetch one JSON document, and retry until that succeeds. Once `signal` is aborted, the promise never settles. */

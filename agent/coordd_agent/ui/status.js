@@ -21,7 +21,10 @@ function subject({ Kind, Name }) {
   return Name && VIEWS[Kind] ? link(`${Kind} ${Name}`, VIEWS[Kind], Name) : `${Kind} ${Name}`.trim();
 }
 
-const row = (item) => h("li", {}, badge(LEVELS[item.Level][0], item.Level), h("span", {}, subject(item), ": ", item.Text));
+/** The rows quote commands in backticks. */
+const withCode = (text) => text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? h("code", {}, part) : part));
+
+const row = (item) => h("li", {}, badge(LEVELS[item.Level][0], item.Level), h("span", {}, subject(item), ": ", withCode(item.Text)));
 
 /** The headline is green only if the answer is current, and has nothing but notes. */
 function summary({ Items, Omitted }, isCurrent) {

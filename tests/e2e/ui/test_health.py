@@ -50,7 +50,8 @@ def test_health_that_a_token_may_not_read_is_unknown(driver: webdriver.Chrome, t
             page.open("services")
             page.wait_for_text("coordd servers" if name == "team" else "api")
             assert set(page.text(STATUS).split()) == statuses
-            page.wait_for_text("Health partly unknown", where="#status")
+            page.wait_for_text("unknown", where="#status summary")
+            assert "All healthy" not in page.text("body")
 
 
 @pytest.mark.usefixtures("host")

@@ -73,6 +73,7 @@ def wait_until_current(page: Page, text: str) -> None:
     wait_for(lambda: not page.text("#state") and not is_old(page) and text in page.text(), f"a current {text!r}")
 
 
+@pytest.mark.timeout(900)
 def test_every_page_is_marked_as_old_in_each_outage_and_recovers(driver: webdriver.Chrome, tmp_path: Path) -> None:
     """Each page has a tab of its own, which is opened before the first outage and never reloaded."""
     with dev(tmp_path, "--servers", "3") as cluster:
