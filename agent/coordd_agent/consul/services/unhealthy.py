@@ -40,7 +40,9 @@ async def _troubles(request: Request) -> Answer:
     if servers := await entries_if_unhealthy(request):
         services.setdefault(SERVERS, trouble_of(SERVERS, [entry.status for entry in servers], ""))
     # An instance on a hidden node may be failing, so a service that is not listed need not be healthy.
-    hides_nodes = request.cluster.has_filtered_read and (await request.cluster.read(ListNodes(only_index=True))).filtered
+    hides_nodes = (
+        request.cluster.has_filtered_read and (await request.cluster.read(ListNodes(only_index=True))).filtered
+    )
     shown: Json = {
         "SeesAllNodes": not hides_nodes,
         "Nodes": [
