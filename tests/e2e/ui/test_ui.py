@@ -272,8 +272,8 @@ def test_long_key_list_is_truncated_and_filtered_by_prefix(page: Page, cluster: 
 def test_expanded_rows_stay_open_while_the_rest_changes(page: Page, cluster: DevCluster) -> None:
     """The keyboard focus must also stay on the expanded row."""
     page.open("services/web")
-    page.wait_for_text("web")
-    retry_stale(lambda: page.driver.find_element(By.TAG_NAME, "summary").send_keys(Keys.ENTER))
+    page.wait_for_text("web", where="main summary")
+    retry_stale(lambda: page.driver.find_element(By.CSS_SELECTOR, "main summary").send_keys(Keys.ENTER))
     page.wait_for_text("Service 'web' check")
     cluster.coordctl("checks", "warn", "service:web", "--note", "news")
     page.wait_for_text("news")
@@ -479,7 +479,9 @@ def test_servers_that_share_a_node_have_their_own_rows(driver: webdriver.Chrome,
             page.open(view)
             wait_for(lambda: statuses() == ["critical", "passing", "passing"], "one failed server of three")
             assert page.text("[data-label=Address]").split()[0] == address
-            wait_for(lambda: page.text("summary").splitlines() == ["server s3", "server s1", "server s2"], "the names")
+            wait_for(
+                lambda: page.text("main summary").splitlines() == ["server s3", "server s1", "server s2"], "the names"
+            )
             assert "Drain…" not in page.text()
 
 
