@@ -129,7 +129,7 @@ def test_hidden_tab_frees_its_connections(page: Page) -> None:
         new BroadcastChannel("question").onmessage = () => new BroadcastChannel("answer").postMessage(blocking);"""
     )
     page.go("nodes")
-    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the blocking queries")
+    wait_for(lambda: page.driver.execute_script("return blocking") == 1, "the blocking query")
     first = page.driver.current_window_handle
     page.driver.switch_to.new_window("tab")
     try:
@@ -140,7 +140,7 @@ def test_hidden_tab_frees_its_connections(page: Page) -> None:
     finally:
         page.driver.close()
         page.driver.switch_to.window(first)
-    wait_for(lambda: page.driver.execute_script("return blocking") == 3, "the queries to resume")
+    wait_for(lambda: page.driver.execute_script("return blocking") == 1, "the query to resume")
     assert page.text("#state") == ""
 
 
@@ -272,8 +272,8 @@ def test_long_key_list_is_truncated_and_filtered_by_prefix(page: Page, cluster: 
 def test_expanded_rows_stay_open_while_the_rest_changes(page: Page, cluster: DevCluster) -> None:
     """The keyboard focus must also stay on the expanded row."""
     page.open("services/web")
-    page.wait_for_text("web")
-    retry_stale(lambda: page.driver.find_element(By.TAG_NAME, "summary").send_keys(Keys.ENTER))
+    page.wait_for_text("web", where="main summary")
+    retry_stale(lambda: page.driver.find_element(By.CSS_SELECTOR, "main summary").send_keys(Keys.ENTER))
     page.wait_for_text("Service 'web' check")
     cluster.coordctl("checks", "warn", "service:web", "--note", "news")
     page.wait_for_text("news")
@@ -355,11 +355,12 @@ def test_status_shows_the_time_of_its_last_change(page: Page, cluster: DevCluste
 
 def test_service_in_maintenance_is_not_down_and_shows_the_reason(page: Page, cluster: DevCluster) -> None:
     page.open("services")
-    page.wait_for_text("1 service down")
+    page.wait_for_text("problem", "service db", where="#status")
     cluster.coordctl("services", "maintenance", "on", "db", "--reason", "new disks")
-    page.wait_for_text("All healthy", "maintenance", "new disks")
+    page.wait_for_text("maintenance", "new disks")
+    assert "critical" not in page.text("table")
     cluster.coordctl("services", "maintenance", "off", "db")
-    page.wait_for_text("1 service down")
+    page.wait_for_text("critical", where="table")
 
 
 def test_host_and_instance_are_drained_and_records_are_no_checks(page: Page, cluster: DevCluster) -> None:
@@ -434,7 +435,7 @@ def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None
     try:
         for name in ("api", "api", "other"):
             cluster.put("/v1/catalog/register", {**node, "Service": {"ID": str(uuid.uuid4()), "Service": name}})
-        for phase, verdict in (("waiting", "All healthy"), ("running", "All healthy"), ("failed", "1 restart failed")):
+        for phase in ("waiting", "running", "failed"):
             ticket = {"CheckID": "_restart:api", "Name": "ticket", "Status": "passing", "Output": HOSTILE}
             cluster.put("/v1/catalog/register", {**node, "Check": {**ticket, "Notes": f"{phase} since 12:00"}})
             for view in ("nodes/h2", "services/api", "services"):
@@ -442,7 +443,6 @@ def test_restart_is_shown_in_each_phase(page: Page, cluster: DevCluster) -> None
                 page.wait_for_text(phase, where=".restarts")
                 assert page.text(".restarts") == f"Restart {phase}: api on h2\n{HOSTILE}"
                 assert "ticket" not in page.text()
-            page.wait_for_text(verdict, where=".verdict")
         page.open("services/other")
         page.wait_for_text("h2")
         assert page.text(".restarts") == ""
@@ -479,7 +479,9 @@ def test_servers_that_share_a_node_have_their_own_rows(driver: webdriver.Chrome,
             page.open(view)
             wait_for(lambda: statuses() == ["critical", "passing", "passing"], "one failed server of three")
             assert page.text("[data-label=Address]").split()[0] == address
-            wait_for(lambda: page.text("summary").splitlines() == ["server s3", "server s1", "server s2"], "the names")
+            wait_for(
+                lambda: page.text("main summary").splitlines() == ["server s3", "server s1", "server s2"], "the names"
+            )
             assert "Drain…" not in page.text()
 
 
