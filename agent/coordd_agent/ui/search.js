@@ -2,10 +2,11 @@
 // instances may be very many, so the cluster searches them once the typing pauses.
 
 import { Settings } from "./address.js";
-import { follow, getWithRetries, repeat } from "./reads.js";
+import { follow, getWithRetries, onOutage, repeat } from "./reads.js";
 import { SERVERS_LABEL, SERVERS_PATH, SERVERS_SERVICE, areServers } from "./consul.js";
 import { badge, copyable, h, link } from "./dom.js";
 import { Rows, worstFirst } from "./list.js";
+import { serviceStatuses } from "./services.js";
 
 const MAX_RESULTS = 10; // of each kind
 const TYPING_MS = 300;
@@ -85,13 +86,14 @@ function followNames(changed, report, signal) {
   for (const [name, path] of Object.entries({ services: "/v1/catalog/services", nodes: "/v1/catalog/nodes", locks: "/v1/coordd/locks", troubles: "/v1/coordd/troubles", consul: SERVERS_PATH })) follow(path, keep(name), report, signal);
   // Most tokens may not read the servers.
   repeat("/v1/coordd/servers", ({ Servers }) => keep("servers")(Servers), (path, error) => (error?.status === 403 ? keep("servers")([]) : report(path, error)), signal, SERVERS_EVERY_MS);
+  onOutage(changed, signal);
   return () => {
-    const statuses = (rows) => new Map(rows?.map((one) => [one.Name, one.Status]));
-    const [ofServices, ofNodes] = [statuses(known.troubles?.Services), statuses(known.troubles?.Nodes)];
+    const ofService = serviceStatuses(known.troubles);
+    const ofNodes = new Map(known.troubles?.Nodes.map((one) => [one.Name, one.Status]));
     const rest = known.troubles ? "passing" : "unknown";
     const labelOf = (name) => (name === SERVERS_SERVICE && areServers(known.consul) ? SERVERS_LABEL : name);
     return {
-      services: known.services && Object.entries(known.services).map(([name, tags]) => ({ name, label: labelOf(name), detail: tags.join(", "), status: ofServices.get(name) ?? rest })),
+      services: known.services && Object.entries(known.services).map(([name, tags]) => ({ name, label: labelOf(name), detail: tags.join(", "), status: ofService(name, labelOf(name) !== name) })),
       nodes: known.nodes?.map(({ Node, Address }) => ({ name: Node, detail: Address, status: ofNodes.get(Node) ?? rest })),
       servers: known.servers?.map(({ Name, Address }) => ({ name: Name, detail: Address })),
       locks: known.locks?.map(({ Name }) => ({ name: Name })),
