@@ -205,8 +205,10 @@ export class KeyEditor {
       const path = await savePath(this.key, Boolean(entry), expiry);
       const body = withEnds(value, entry ? endOf(text(entry)) : "\n");
       this.#sent = value;
-      if (await write("PUT", `${path}&cas=${entry?.ModifyIndex ?? 0}&flags=${entry?.Flags ?? 0}`, body)) this.#saved(entry, value);
-      else await this.#refused(value);
+      const isSaved = await write("PUT", `${path}&cas=${entry?.ModifyIndex ?? 0}&flags=${entry?.Flags ?? 0}`, body);
+      await get(keyPath(this.key)).then((entries) => this.#take(entries), () => {}); // the next save needs the new index
+      if (isSaved) this.#saved(entry, value);
+      else this.#refused(value);
     } catch (error) {
       this.#say(failureText(error));
     }
@@ -227,15 +229,14 @@ export class KeyEditor {
     this.#base = value;
     this.#choice.reset();
     this.#conflict.hidden = true;
-    if (this.#stored?.ModifyIndex !== replaced?.ModifyIndex) this.#reconcile(); // the watch was faster than the response
+    if (this.#stored?.ModifyIndex !== replaced?.ModifyIndex) this.#reconcile();
     this.#keepDraft();
     if (this.#stored) this.#showExpiry();
     this.#say(this.#isEdited ? "Saved what you compared. Your later edits are not saved yet." : "Saved.", value);
   }
 
   /** After a lost response, a browser may repeat the request by itself, and that request fails because of the first. */
-  async #refused(value) {
-    await get(keyPath(this.key)).then((entries) => this.#take(entries), () => {});
+  #refused(value) {
     this.#sent = undefined;
     if (this.#current === value) this.#say("The key was written in the meantime, and has this value now. Check its expiry.", value);
     else this.#say("Not saved: the key was modified concurrently. Compare again.");

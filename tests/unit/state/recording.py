@@ -892,6 +892,9 @@ STORY += [  # from level 17 on, a leader accepts the settings of a browser login
     a.AclSetMethod("sso", "jwt", max_ttl_ms=60_000, config='{"OIDCDiscoveryURL": "https://id", "OIDCClientID": "c"}'),
     a.AclSetToken("t17", b"\x17" * 32, "alice@example.com", local=True, method="sso"),
 ]
+STORY += [*story_history_cap.STORY, *story_join_policies.STORY, *story_session_owners.STORY]  # level 18
+_WITH_AUTHOR = range(len(STORY), len(STORY) + len(story_authors.STORY))
+STORY += story_authors.STORY
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
@@ -970,13 +973,9 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
     yield 1, NOOP_ENTRY
     yield 2, NOOP_ENTRY
     time = 1_700_000_000 * SECOND
-    for command in (*STORY, *mass_expiry(len(STORY) + 4)):
+    for position, command in enumerate((*STORY, *mass_expiry(len(STORY) + 4))):
         time += SECOND // 2
-        yield 2, entry(command, time)
-    for story in (story_history_cap, story_join_policies, story_session_owners, story_authors):
-        for command in story.STORY:
-            time += SECOND // 2
-            yield 2, entry(command, time, author=story_authors.AUTHOR if story is story_authors else "")
+        yield 2, entry(command, time, author=story_authors.AUTHOR if position in _WITH_AUTHOR else "")
     joint = msgspec.structs.replace
     outgoing = (SERVERS[0].id, SERVERS[1].id)
     yield 3, encode_configuration(joint(Configuration("c1", "recorded", SERVERS), outgoing=outgoing))

@@ -213,7 +213,7 @@ def test_far_replay_takes_at_most_twice_the_work_of_a_full_index(
     released: Replayer, tmp_path: Path, keys: int, end: str | None
 ) -> None:
     """Each page of the prefix has one version of every key, so one of the pages has the longest walks."""
-    state = with_history(str(tmp_path / "state.db"))
+    state = with_history(str(tmp_path / "state.db"), level=17)
     pages: list[Step] = [k.ListKvEvents("k/0000", end, state.index + 1_000 * n) for n in range(ANCHOR_INTERVAL + 1)]
     fill(state, keys, versions=14_000 // keys)
     state.close()
