@@ -11,7 +11,7 @@ change to what it names.
     ("sessions",) ("session", id)        any session; one session
     ("locks",)    ("lock", name)         any lock; one lock
     ("session-locks", id)                what a session holds and waits for
-    ("locked-keys",)                     which keys are held by which session of Consul's API
+    ("locked-keys",)                     which keys are held by which session of Consul's API; from level 18 on, keys of semaphores
     ("acl",)                             any token, policy, role, auth method or binding rule
     ("acl-relaxed",)                     a gain of permissions that no row shows, from feature level 13 on
     ("prepared-queries",)                any prepared query

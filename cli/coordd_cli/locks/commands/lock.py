@@ -246,7 +246,8 @@ def list_(call: Call, prefix: Prefix = "") -> None:
 @command
 def info(call: Call, name: LockName) -> None:
     """Show a lock's holders, its waiters and its previous holder."""
-    locks = call.link.read(ListLocks(name, past=True, keys=True), Locks).locks if name else ()  # "" lists all
+    query = ListLocks(name, past=True, keys=True, semaphores=True)
+    locks = call.link.read(query, Locks).locks if name else ()  # "" lists all
     lock = next((entry for entry in locks if entry.holder), locks[0] if locks else None)
     if lock is None or not lock.holder:
         _refuse_semaphore(call, name)
@@ -264,9 +265,8 @@ def info(call: Call, name: LockName) -> None:
     for entry in (*document["holders"], *document["queue"]):
         entry["by"] = entry["by"] or described.get(entry["session"], "")
     rows = [{"state": "shares it" if entry["shared"] else "holds it", **entry} for entry in document["holders"]]
-    rows += [
-        {"state": f"waits, place {place}", "token": "", **entry} for place, entry in enumerate(document["queue"], 1)
-    ]
+    for place, entry in enumerate(document["queue"], 1):  # a semaphore of Consul's clients has no order
+        rows.append({"state": "waits" if lock.key else f"waits, place {place}", "token": "", **entry})
     rows += [{"state": entry["how"], **entry} for entry in document["past"]]
     call.render.rows(rows, ["state", "token", "by", "since", "session"])
 

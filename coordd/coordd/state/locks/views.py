@@ -123,7 +123,7 @@ def locked_keys(rows: Rows, query: ListLocks, after: str, authorizer: Authorizer
     if query.name:
         row = rows.kv.get(query.name)
         if row is not None and is_locked(row.key, row.session) and authorizer.allows("key", row.key, "read"):
-            yield _locked_key(row.key, row.session)
+            yield _locked_key(rows, query, row.key, row.session, authorizer)
         return
     limit = -1 if query.after is None else pages.MAX_LOCKS
     for where, bounds in pages.readable_keys(rows.kv, query.prefix, authorizer, after=after, matching=(LOCKED_KEY, ())):
@@ -131,10 +131,7 @@ def locked_keys(rows: Rows, query: ListLocks, after: str, authorizer: Authorizer
             "key || char(0) || session", f"WHERE {where} ORDER BY key LIMIT ?", (*bounds, limit)
         ):
             key, _, session = str(held).partition("\0")
-            if query.semaphores and _awaits_slot(rows, key, session, authorizer):
-                yield LockInfo(key, holder="", token=0, waiters=(LockWaiter(session, 0),), delayed_until=0, key=True)
-            else:
-                yield _locked_key(key, session)
+            yield _locked_key(rows, query, key, session, authorizer)
 
 
 def _awaits_slot(rows: Rows, key: str, session: str, authorizer: Authorizer) -> bool:
@@ -149,6 +146,9 @@ def _awaits_slot(rows: Rows, key: str, session: str, authorizer: Authorizer) -> 
     return holders is None or f'"{session}"'.encode() not in holders.value
 
 
-def _locked_key(key: str, session: str) -> LockInfo:
+def _locked_key(rows: Rows, query: ListLocks, key: str, session: str, authorizer: Authorizer) -> LockInfo:
+    shows_waiters = query.semaphores and rows.feature_level >= levels.SEMAPHORE_WAITERS
+    if shows_waiters and _awaits_slot(rows, key, session, authorizer):
+        return LockInfo(key, holder="", token=0, waiters=(LockWaiter(session, 0),), delayed_until=0, key=True)
     holder = LockHolder(session, token=0, shared=False, user=LockUser(), since=0)
     return LockInfo(key, holder=session, token=0, waiters=(), delayed_until=0, holders=(holder,), key=True)
