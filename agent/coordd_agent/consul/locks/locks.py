@@ -22,7 +22,7 @@ class _Release(msgspec.Struct, rename="pascal"):
     reason: str
     key: bool = False
     token: int = 0
-    session: str = ""
+    session: str | None = None
 
 
 def _list(request: Request) -> Read:
@@ -51,8 +51,11 @@ def _release(request: Request) -> Write[bool]:
     payload = request.decoded(_Release)
     if payload.session and not payload.key:
         raise HttpError(400, "Session requires Key: select the holder of a lock by its Token")
+    # An unset variable in a script must not release the key from any holder.
+    if payload.key and payload.session == "":
+        raise HttpError(400, "Invalid Session: expected the id of the key's holder; omit the field for any holder")
     return Write(
-        ForceLockRelease(payload.name, payload.reason, payload.token, payload.key, payload.session), _had_holder
+        ForceLockRelease(payload.name, payload.reason, payload.token, payload.key, payload.session or ""), _had_holder
     )
 
 

@@ -14,6 +14,8 @@ from coordd.messages.lock import ForceLockRelease
 from coordd.server.consensus.node import Node
 from coordd.server.requests.proposals import Proposals
 
+_FIXSTR = 0xA0
+
 
 def refusal(command: ForceLockRelease, node: Node, proposals: Proposals) -> Done | None:
     """Return the result of a release whose session does not hold the key, or None. Raises: BusyError."""
@@ -30,5 +32,9 @@ def refusal(command: ForceLockRelease, node: Node, proposals: Proposals) -> Done
 
 
 def _contains(entries: Iterable[bytes], key: str) -> bool:
+    """Return whether an entry may have the key as a whole string. In any of msgpack's forms, the header of a
+    string ends with the low byte of its length, or is `_FIXSTR` plus that length."""
     encoded = key.encode()
-    return any(encoded in entry for entry in entries)
+    headers = {len(encoded) & 0xFF, _FIXSTR | len(encoded) & 0x1F}
+    patterns = [bytes([header]) + encoded for header in headers]
+    return any(pattern in entry for entry in entries for pattern in patterns)

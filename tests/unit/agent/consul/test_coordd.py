@@ -253,6 +253,16 @@ async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: Cons
     assert [lock.name for lock in result.locks if lock.holder] == []
 
 
+@pytest.mark.parametrize(("session", "status"), [("", 400), ("ours", 200)])
+async def test_release_with_an_empty_or_other_session_keeps_the_holder(
+    consul: ConsulApi, session: str, status: int
+) -> None:
+    await hold_locks(consul)
+    body = {"Name": "app/leader", "Key": True, "Reason": "it hangs", "Session": session}
+    assert (await consul.ask("PUT", "/v1/coordd/locks/release", json.dumps(body).encode())).status == status
+    assert (await consul.get("/v1/coordd/locks")).json[1]["Holder"] == "consul"
+
+
 # --- the timeline ------------------------------------------------------------------------------------------------------
 
 

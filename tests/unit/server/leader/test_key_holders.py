@@ -54,3 +54,18 @@ def test_session_is_not_logged(leader: RequestHarness) -> None:
     leader.write(RELEASE)
     log = leader.node.raft.replica.log
     assert msgspec.msgpack.decode(decode_command(log.entry(log.last))[1]) == ["lo", KEY, "it hangs", 0, True]
+
+
+def test_write_of_a_longer_key_does_not_delay_the_release(leader: RequestHarness) -> None:
+    commands = KvPut(f"{KEY}-stats", f"see {KEY}".encode()), RELEASE
+    _, release = (leader.enqueue(write(command)) for command in commands)
+    run_until(leader, lambda: bool(leader.replies.to(release)))
+    assert outcome(leader, release) is True
+
+
+@pytest.mark.parametrize("length", [31, 32, 255, 256, 300])
+def test_write_of_the_key_delays_the_release_at_any_length(leader: RequestHarness, length: int) -> None:
+    key = "é" + "k" * (length - 2)
+    leader.write_all(KvPut(key, b"", acquire="old"))
+    leader.enqueue(write(KvPut(key, b"", acquire="new")))
+    assert outcome(leader, leader.write(msgspec.structs.replace(RELEASE, name=key))) == "busy"
