@@ -259,9 +259,9 @@ class Registry:
             checks[check.id] = check
         checks |= {ticket.id: ticket for ticket in map(ticket_of, self.registered.restarts.values())}
         if self._refused:
-            checks[REFUSED_CHECK] = _refused_check(self._refused)
+            checks.setdefault(REFUSED_CHECK, _refused_check(self._refused))  # a user's check with this id may fail
         if cause := Cause.REJECTED_FILE if self.registered.files.rejected else self._problem:
-            checks[PROBLEM_CHECK] = problem_check(cause)
+            checks.setdefault(PROBLEM_CHECK, problem_check(cause))
         return checks
 
     def report_problem(self, cause: Cause | None) -> None:

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from coordd.client.connections.http_base import PATH, HttpAgent
-from coordd.errors import ConflictError, CoorddError, DeniedError, TransportError
+from coordd.errors import ConflictError, CoorddError, DeniedError, NoPathError, TransportError
 from coordd.messages import reasons
 from coordd.messages.client import ClusterHealth, HealthRequest, Info, InfoRequest, Servers, ServersRequest
 from coordd.messages.status import MARKS, TIMEOUT_S, UNHEALTHY, Replies, ServerReplies, Status, diagnose
@@ -67,6 +67,8 @@ def _collect(call: Call) -> Replies:
         marks = pool.submit(_outcome, lambda: link.client.read(MARKS, consistency="stale", timeout=timeout))
         local = pool.submit(_local_problem, call, timeout)
         listed = _outcome(lambda: link.request(ServersRequest(), Servers, timeout))
+        if isinstance(listed, NoPathError):  # the name may be wrong, and the state of its servers is unknown
+            raise listed
         servers = listed.servers if isinstance(listed, Servers) else ()
         pending = pool.submit(link.ask_each, servers, InfoRequest(), Info)
         lists, infos = link.ask_each(servers, ServersRequest(), Servers), pending.result()

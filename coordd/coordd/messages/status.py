@@ -265,4 +265,6 @@ def _agents(replies: Replies, marks: Sequence[CheckInfo]) -> Iterator[Item]:
     published = [mark for mark in marks if mark.check.type == "agent"]
     if replies.local_problem and all(mark.node != replies.local_node for mark in published):
         yield Item("problem", "agent", replies.local_node, replies.local_problem)
-    yield from (Item("problem", "agent", mark.node, mark.check.output[:_MAX_OUTPUT]) for mark in published)
+    drained = {mark.node for mark in marks if drain.is_record(mark.check)}
+    for mark in published:  # the agent of a drained host may be down, and then can't withdraw its check
+        yield Item("note" if mark.node in drained else "problem", "agent", mark.node, mark.check.output[:_MAX_OUTPUT])

@@ -88,6 +88,7 @@ def test_without_a_quorum_and_without_servers(cluster: ServerCluster) -> None:
         agent.start()
         agent.register("worker", status="critical")
         cluster.wait_until_caught_up()
+        assert "No path to datacenter" in coordctl(cluster, "status", "--datacenter", "typo").stderr
         for server in cluster.servers[:2]:
             server.kill()
         rows = {("problem", "cluster", ""), ("problem", "server", "s1"), ("problem", "server", "s2"), BACKUP}

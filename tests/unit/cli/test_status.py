@@ -84,6 +84,13 @@ CASES = {
         0,
         "note node h1",
     ),
+    "drained with its agent's last problem": (
+        node("maintenance", AGENT_STOPPED)._replace(
+            marks=marks(drain.record("", "new disk"), CheckDefinition(PROBLEM_CHECK, "", "passing", type="agent"))
+        ),
+        0,
+        "note node h1, note agent h1",
+    ),
     "service down": (service("critical", 0), 12, "problem service web"),
     "service degraded": (service("warning", 1), 12, "problem service web"),
     "instance in maintenance": (service("maintenance", 1), 0, "note service web"),
