@@ -54,7 +54,9 @@ def _firefox(width: int, height: int) -> webdriver.Firefox:
     options.binary_location = shutil.which("firefox") or shutil.which("firefox-esr") or ""
     for flag in ("--headless", f"--width={width}", f"--height={height}"):
         options.add_argument(flag)
-    return webdriver.Firefox(options=options, service=webdriver.FirefoxService(_GECKODRIVER))
+    service = webdriver.FirefoxService(_GECKODRIVER)
+    service.send_remote_shutdown_command = lambda: None  # geckodriver refuses it, and Selenium leaks the response
+    return webdriver.Firefox(options=options, service=service)
 
 
 def _chromium(width: int, height: int) -> webdriver.Chrome:

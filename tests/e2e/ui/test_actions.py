@@ -26,7 +26,7 @@ pytestmark = [
 PENDING = "can no longer be cancelled"
 HOLD_RESPONSES = """
 const send = fetch;
-fetch = async (path, options) => {
+window.fetch = async (path, options) => {
   const response = await send(path, options);
   if (!["PUT", "DELETE"].includes(options.method)) return response;
   return new Promise((resolve, reject) => {

@@ -93,7 +93,7 @@ def test_nodes_are_sorted_by_version(page: Page) -> None:
     page.open("keys")
     page.driver.execute_script(
         """const [nodes, send] = [arguments[0], fetch];
-        fetch = (path, options) => (/catalog.nodes|coordd.agents/.test(path) ? new Response(nodes) : send(path, options));""",
+        window.fetch = (path, options) => (/catalog.nodes|coordd.agents/.test(path) ? new Response(nodes) : send(path, options));""",
         json.dumps(nodes),
     )
     page.go("nodes?sort=Version")
@@ -108,10 +108,10 @@ def test_write_goes_out_with_three_windows(page: Page, cluster: DevCluster) -> N
     script = """const send = fetch;
         window.blocking = 0;
         document.hasFocus = () => true;
-        fetch = (path, options) => {
+        window.fetch = (path, options) => {
           if (!path.includes("&wait=")) return send(path, options);
-          blocking += 1;
-          return send(path.replace(/wait=\\w+/, "wait=10m"), options).finally(() => (blocking -= 1));
+          window.blocking += 1;
+          return send(path.replace(/wait=\\w+/, "wait=10m"), options).finally(() => (window.blocking -= 1));
         };"""
     try:
         for view, text in (("nodes", "h2"), ("services", "api"), ("nodes/h2", "api")):
@@ -120,7 +120,7 @@ def test_write_goes_out_with_three_windows(page: Page, cluster: DevCluster) -> N
             driver.execute_script(script)
             page.go(view)
             page.wait_for_text(text)
-            wait_for(lambda: driver.execute_script("return blocking"), "a blocking query")
+            wait_for(lambda: driver.execute_script("return window.blocking"), "a blocking query")
         confirm(page, "Drain host…", "new disk")
         assert "new disk" in cluster.coordctl("maint", "--node", "h2")
         for window in set(driver.window_handles) - {first}:

@@ -344,7 +344,7 @@ def test_state_must_match_and_works_once(page: Page, provider: OidcProvider) -> 
 )
 def test_own_token_shows_an_unknown_outcome(page: Page, post: str, error: str) -> None:
     script = f"""const realFetch = fetch;
-    fetch = async (url, options) => {{
+    window.fetch = async (url, options) => {{
       const send = () => realFetch(url, options);
       if (url === "../v1/coordd/login" && options.method === "POST") {{ {post}; }}
       return send();
@@ -370,7 +370,7 @@ def test_plain_http_to_another_host_is_refused_before_any_request(page: Page, tm
     forward = f"proxy_pass {page.address.removesuffix('/ui/')}; proxy_set_header Host $http_host;"
     with (
         serving(tmp_path, f"listen {host}; location / {{ {forward} }}"),
-        injected(page, "window.requests = []; fetch = (url) => requests.push(url)"),
+        injected(page, "window.requests = []; window.fetch = (url) => requests.push(url)"),
     ):
         page.driver.get(f"http://{host}/ui/login.html")
         assert "the address of the web UI must be an https URL" in outcome(page)
@@ -468,7 +468,7 @@ def test_logout_ends_the_drafts_and_views_of_every_tab(page: Page) -> None:
 def test_token_dialog_does_not_wait_for_the_agent(page: Page, cluster: DevCluster) -> None:
     set_secret(page, cluster.token)
     page.open(VIEW)
-    page.driver.execute_script("fetch = () => new Promise(() => {})")
+    page.driver.execute_script("window.fetch = () => new Promise(() => {})")
     page.driver.find_element(By.ID, "token").click()
     assert "Use token" in page.text("dialog")
     assert page.driver.switch_to.active_element.get_attribute("id") == "secret"

@@ -15,7 +15,7 @@ pytestmark = [
 HOLD_KEY_SEARCHES = """
 const [ask, { promise, resolve }] = [fetch, Promise.withResolvers()];
 window.release = resolve;
-fetch = async (path, options) => (path.includes("containing=") && (await promise), ask(path, options));
+window.fetch = async (path, options) => (path.includes("containing=") && (await promise), ask(path, options));
 """
 
 

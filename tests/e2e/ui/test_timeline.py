@@ -32,7 +32,7 @@ ROWS = [
 ]
 FETCH_STUB = """
 const [rows, ask] = [JSON.parse(arguments[0]), fetch];
-fetch = async (path, options) => {
+window.fetch = async (path, options) => {
   if (!path.includes("/v1/coordd/timeline")) return ask(path, options);
   const asked = new URLSearchParams(path.split("?")[1]);
   if (asked.has("index")) return new Promise(() => {});
@@ -132,7 +132,7 @@ def test_filter_matches_the_times_that_are_shown(page: Page) -> None:
 def test_failed_read_leaves_no_rows_of_the_previous_subject(page: Page) -> None:
     page.open("timeline?service=db")
     page.wait_for_text("registered")
-    page.driver.execute_script("fetch = async () => new Response('broken', { status: 500 })")
+    page.driver.execute_script("window.fetch = async () => new Response('broken', { status: 500 })")
     page.driver.find_element(By.CSS_SELECTOR, "main form input").send_keys("x", Keys.ENTER)
     page.wait_for_text("broken", where="body")
     assert "registered" not in page.text()

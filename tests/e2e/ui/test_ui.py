@@ -121,7 +121,7 @@ def test_hidden_tab_frees_its_connections(page: Page) -> None:
     page.driver.execute_script(
         """const send = fetch;
         window.blocking = 0;
-        fetch = (path, options) => {
+        window.fetch = (path, options) => {
           if (!path.includes("&wait=")) return send(path, options);
           blocking += 1;
           return send(path.replace(/wait=\\w+/, "wait=10m"), options).finally(() => (blocking -= 1));
@@ -160,7 +160,7 @@ def test_dashboard_link_encodes_the_service_name(page: Page) -> None:
     page.driver.execute_script(
         """const ask = fetch;
         const settings = { Datacenter: "dc1", DashboardURL: "https://grafana.example/d/{{Service.Name}}?dc={{Datacenter}}" };
-        fetch = (path, ...more) => (path.endsWith("/settings.json") ? Response.json(settings) : ask(path, ...more));"""
+        window.fetch = (path, ...more) => (path.endsWith("/settings.json") ? Response.json(settings) : ask(path, ...more));"""
     )
     for name, encoded in (("web", "web"), ("x/../?dc=#<b>", "x%2F..%2F%3Fdc%3D%23%3Cb%3E")):
         page.go(f"services/{quote(name, safe='')}")

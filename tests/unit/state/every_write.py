@@ -20,7 +20,7 @@ from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, Put
 from coordd.messages.timeline import ListTimeline
 from coordd.types import Term
 from tests.support.state.harness import SECOND, entry
-from tests.unit.state import recording, story_history_cap
+from tests.unit.state import recording
 from tests.unit.state.example_queries import with_examples
 
 Batch: TypeAlias = list[tuple[Term, bytes]]
@@ -117,8 +117,7 @@ def field_changes() -> list[Batch]:
 def every_command() -> list[Batch]:
     """Return the recorded scenario, which has every kind of command. Its bulk writes come in batches."""
     log = list(recording.log_as_root())
-    history_cap = [(2, entry(command, 0)) for command in story_history_cap.STORY]
-    log = log[: 3 + len(recording.STORY)] + history_cap + log[-len(recording.LAST) :]
+    log = log[: 3 + len(recording.STORY)] + log[-len(recording.LAST) :]
     log += recording.as_a_group(log)
     batches: list[Batch] = []
     for is_bulk, entries in groupby(log, lambda logged: command_of(logged[1]) in recording.MANY[:-1]):
