@@ -55,7 +55,10 @@ ADMINISTRATION = [
     "/v1/coordd/agents",
     "/v1/coordd/locks",
     "/v1/coordd/keys?prefix=app/&containing=col&limit=5",
-    *(f"/v1/coordd/timeline?{of}&last=1h&after=&limit=5" for of in ("service=web", "node=n1", "lock=", "key=app/")),
+    *(
+        f"/v1/coordd/timeline?{of}&last=1h&after=&limit=5"
+        for of in ("service=web", "node=n1", "lock=", "key=app/", "by=anonymous")
+    ),
     "/v1/coordd/why?accessor={accessor}&resource=service:web&access=read",
     "/v1/acl/auth-methods",
     "/v1/acl/auth-method/sso",

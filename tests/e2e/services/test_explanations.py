@@ -94,7 +94,7 @@ def test_nodes_and_services_are_explained_as_in_the_ui(manual: ManualCluster) ->
         manual.shell(f"coordctl --token-file root.token {situation.begin}", agent)
         assert_explained(manual, situation)
         manual.shell(f"coordctl --token-file root.token {situation.end}", agent)
-        wait_for(lambda: not any(ui(manual, "troubles").values()), situation.end)
+        wait_for(lambda: not any(map(ui(manual, "troubles").get, ("Nodes", "Services"))), situation.end)
     assert [notes(manual, command) for command in LISTINGS] == [""] * len(LISTINGS)
 
 
@@ -116,7 +116,7 @@ def test_registration_at_an_agent_without_a_token_names_the_setting(manual: Manu
     agent = manual.new_agent("h2")
     agent.edit(join_token_file=None)
     agent.start(registers=False)
-    assert "join_token_file" in manual.shell("coordctl --token-file root.token services register db", agent)
+    assert "join_token_file" in manual.shell("coordctl --token-file root.token services register db", agent, status=4)
 
 
 def test_service_without_a_readable_instance_has_no_status(manual: ManualCluster) -> None:

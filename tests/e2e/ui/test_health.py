@@ -93,7 +93,7 @@ def test_nodes_are_sorted_by_version(page: Page) -> None:
     page.open("keys")
     page.driver.execute_script(
         """const [nodes, send] = [arguments[0], fetch];
-        window.fetch = (path, options) => (/catalog.nodes|coordd.agents/.test(path) ? new Response(nodes) : send(path, options));""",
+        window.fetch = (path, init) => (/catalog.nodes|coordd.agents/.test(path) ? new Response(nodes) : send(path, init));""",
         json.dumps(nodes),
     )
     page.go("nodes?sort=Version")

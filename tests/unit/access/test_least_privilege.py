@@ -160,12 +160,16 @@ def is_filtered(endpoint: Endpoint, response: Response, full: Response) -> bool:
         return known != document["Items"] and is_part(known, full.json["Items"])
     if endpoint.path == "/v1/coordd/keys/versions":  # `Enabled` is about the readable keys
         document["Enabled"] = None
+    if endpoint.path == "/v1/coordd/troubles":  # this field is about the token
+        document["SeesAllNodes"] = None
     return is_part(document, full.json)
 
 
 def is_same(endpoint: Endpoint, response: Response, full: Response) -> bool:
     if endpoint.path in NOT_COMPARED or (endpoint.method != "GET" and endpoint.path != "/v1/txn"):
         return response.status == full.status  # the body of a write may have a random ID
+    if endpoint.path == "/v1/coordd/troubles" and response.status == full.status:
+        return all(response.json[rows] == full.json[rows] for rows in ("Nodes", "Services"))
     return response.status == full.status and matrix.same(response, full)
 
 

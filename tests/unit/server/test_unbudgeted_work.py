@@ -26,7 +26,7 @@ import coordd.server
 from coordd.errors import RequestError
 from coordd.messages import acl, archive, key_versions, keyspace
 from coordd.messages import command as c
-from coordd.messages.lock import WantedLock
+from coordd.messages.lock import ForceLockRelease, WantedLock
 from coordd.raft.output import Refusal
 from coordd.server.leader import detection, duties, expiry, key_expiry
 from coordd.server.requests import deletion_space
@@ -280,6 +280,7 @@ DUTIES = (
 # --- checks before a proposal -----------------------------------------------------------------------------------------
 
 _ON_LARGE_OBJECTS = [
+    ForceLockRelease("large/0", "it hangs", of_key=True, if_session="large"),
     c.KvPut("large/new", b"", acquire="large"),
     c.KvDeleteTree("large/"),
     c.KvDeleteTree("large/", in_parts=True),

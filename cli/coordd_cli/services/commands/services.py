@@ -333,12 +333,9 @@ def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
 def _refused(service_id: str, refusal: Error) -> RequestError:
     """Return the error for a registration that the agent has saved, but that other hosts will not see."""
     remedy = shell_command("coordctl services deregister {}", service_id)
-    lines = (
-        f"the catalog refuses service {service_id}: {refusal.text}",
-        f"The agent keeps trying until you run `{remedy}`.",
-        _enroll_advice(refusal.text),
-    )
-    return error_of(replace(refusal, text="\n".join(filter(None, lines))))
+    cause = f"the catalog refuses service {service_id}: {refusal.text.removesuffix('.')}."
+    text = f"{cause} The agent keeps trying until you run `{remedy}`. {_enroll_advice(refusal.text)}"
+    return error_of(replace(refusal, text=text.rstrip()))
 
 
 def _enroll_advice(problem: str) -> str:

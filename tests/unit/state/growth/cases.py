@@ -380,6 +380,7 @@ LEADER: dict[str, Lookup] = {
     "node_names": Lookup(Machine.node_names),
     "nodes_alive": Lookup(lambda machine: machine.nodes_alive(("node-7",))),
     "drain_delays_reaping": Lookup(lambda machine: machine.drain_delays_reaping("node-7", 0)),
+    "key_session": Lookup(lambda machine: machine.key_session("keys/7/plain")),
     "drain_reason": Lookup(lambda machine: machine.drain_reason("node-7", "common")),
     "critical_services": Lookup(Machine.critical_services),
     "critical_services_since": Lookup(Machine.critical_services_since),
