@@ -72,8 +72,13 @@ def ui(manual: ManualCluster, path: str, token: str = "web.token") -> Any:
         return json.load(response)
 
 
+def has_troubles(manual: ManualCluster) -> bool:
+    troubles = ui(manual, "troubles")
+    return bool(troubles["Nodes"] or troubles["Services"])
+
+
 def assert_explained(manual: ManualCluster, situation: Situation) -> None:
-    wait_for(lambda: any(ui(manual, "troubles").values()), situation.begin)
+    wait_for(lambda: has_troubles(manual), situation.begin)
     troubles = ui(manual, "troubles")
     assert next((node["Status"] for node in troubles["Nodes"]), "passing") == situation.node_status
     assert next((service["Serving"] for service in troubles["Services"]), 2) == situation.serving
@@ -94,7 +99,7 @@ def test_nodes_and_services_are_explained_as_in_the_ui(manual: ManualCluster) ->
         manual.shell(f"coordctl --token-file root.token {situation.begin}", agent)
         assert_explained(manual, situation)
         manual.shell(f"coordctl --token-file root.token {situation.end}", agent)
-        wait_for(lambda: not any(map(ui(manual, "troubles").get, ("Nodes", "Services"))), situation.end)
+        wait_for(lambda: not has_troubles(manual), situation.end)
     assert [notes(manual, command) for command in LISTINGS] == [""] * len(LISTINGS)
 
 
