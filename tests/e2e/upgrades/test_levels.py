@@ -172,7 +172,8 @@ def test_server_of_0_8_exits_if_it_returns_after_the_rise(tmp_path: Path) -> Non
             server.start()
         with cluster.client(timeout=TIMEOUT_S) as client:
             assert retry(lambda: client.kv_get("a")).value == b"1"
-        wait_for(lambda: {cluster.metrics(server)["feature_level"] for server in upgraded} == {OLD}, "the rise")
+        served = {features.OLDEST_SERVED}  # a higher level needs the absent server
+        wait_for(lambda: {cluster.metrics(server)["feature_level"] for server in upgraded} == served, "the rise")
         late.start()
         assert late.process.wait(2 * TIMEOUT_S) == UNSUPPORTED
         late.environment = {}
