@@ -333,9 +333,10 @@ def _print_result(call: Call, sentence: str, id_: str, reply: Ok) -> None:
 def _refused(service_id: str, refusal: Error) -> RequestError:
     """Return the error for a registration that the agent has saved, but that other hosts will not see."""
     remedy = shell_command("coordctl services deregister {}", service_id)
-    cause = f"the catalog refuses service {service_id}: {refusal.text.removesuffix('.')}."
-    text = f"{cause} The agent keeps trying until you run `{remedy}`. {_enroll_advice(refusal.text)}"
-    return error_of(replace(refusal, text=text.rstrip()))
+    outcome = f"the catalog refuses service {service_id}, and the agent keeps trying until you run `{remedy}`:"
+    return error_of(
+        replace(refusal, text=" ".join(filter(None, (outcome, refusal.text, _enroll_advice(refusal.text)))))
+    )
 
 
 def _enroll_advice(problem: str) -> str:
