@@ -88,7 +88,7 @@ class WallClock:
 
     @cached_property
     def _date_ranges(self) -> list[tuple[int, float, ClockRow]]:
-        """The dates that `logged` returns for each row. They overlap if the offset has fallen."""
+        """Return the range of dates that `logged` gives for each row. Ranges overlap if the offset has fallen."""
         ends = [*map(_since, self._offsets[1:]), math.inf]
         return [(row.since + row.ahead, end + row.ahead, row) for row, end in zip(self._offsets, ends, strict=False)]
 

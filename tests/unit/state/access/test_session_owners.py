@@ -106,7 +106,7 @@ HOLDINGS: dict[str, list[c.Command]] = {
 CALLERS = {
     "creator": team("shop"),
     "colleague": team("shop"),
-    "stranger": team("pay"),
+    "other-team": team("pay"),
     "both teams": team("shop", "pay"),
     "operator": {"operator": "write"},
 }
@@ -183,7 +183,7 @@ def uses(prefix: str) -> list[c.Command]:
 def test_own_rule_acquires_only_with_a_session_that_the_token_may_renew(holdings: str) -> None:
     for node, creator in KINDS["any"]:
         state = with_session(OWN, node, creator, holdings)
-        callers = {"colleague": "shop", "stranger": "pay"} | ({"creator": "shop"} if creator == "valid" else {})
+        callers = {"colleague": "shop", "other-team": "pay"} | ({"creator": "shop"} if creator == "valid" else {})
         for token, prefix in callers.items():
             assert {may(state, token, command) for command in uses(prefix)} == {may_renew(state, token)}
         state.close()
@@ -192,16 +192,16 @@ def test_own_rule_acquires_only_with_a_session_that_the_token_may_renew(holdings
 @pytest.mark.parametrize("rule", [NODE_RULE, NODE_RULE | OWN, {}])
 def test_token_that_is_not_confined_acquires_with_any_session_on_a_node(rule: dict[str, Any]) -> None:
     state = with_session(rule, "n", "valid", "empty")
-    assert all(may(state, "stranger", command) for command in uses("pay"))
+    assert all(may(state, "other-team", command) for command in uses("pay"))
 
 
 def test_denial_of_a_foreign_session_gives_the_cause_but_not_its_holdings() -> None:
     state = with_session(NODE_RULE, "n", "valid", "key")
-    text = denial(state, "stranger", state.machine.required(c.DestroySession("s")))
+    text = denial(state, "other-team", state.machine.required(c.DestroySession("s")))
     assert "did not make this session" in text
     assert "shop" not in text
     steps = (c.Step(change=c.KvPut("pay/a", b"")), c.Step(change=c.DestroySession("s")))
-    assert refused_steps(steps, state.authorizer("stranger"), state.machine.required) == (
+    assert refused_steps(steps, state.authorizer("other-team"), state.machine.required) == (
         q.StepError(1, "denied", text),
     )
 
