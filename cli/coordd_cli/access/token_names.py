@@ -4,15 +4,22 @@ A named token has the method `NAMED`, and its name as its description. The serve
 unique names, so two commands that run at once can create twins.
 """
 
+import uuid
 from collections.abc import Sequence
 
 from coordd.access.builtin import NAMED, TOKEN_NAME_RULE, is_token_name
+from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError, NotFoundError
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.advice import shell_command
 from coordd_cli.access.token_options import time_cell
 from coordd_cli.core.call import Call, UsageError
 from coordd_cli.core.render import listed
+
+
+def accessor_of(secret: str) -> str:
+    """Derive a new token's accessor, so that a repeated write creates no second token."""
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, hash_of(secret).hex()))
 
 
 def name_of(token: TokenInfo) -> str:

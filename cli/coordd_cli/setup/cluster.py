@@ -31,6 +31,7 @@ from coordd.transport.security import load_key_file
 from coordd.types import ServerId, server_name
 from coordd_cli.access.backup_policy import POLICY, RENAMED_POLICY, RULES, TOKEN_DESCRIPTION, backup_policy
 from coordd_cli.access.join_tokens import join_token_command
+from coordd_cli.access.token_names import accessor_of
 from coordd_cli.core.connect import Link
 from coordd_cli.core.layout import ETC, SERVER, Facts
 from coordd_cli.core.settings import CliSettings, Resolved
@@ -206,12 +207,8 @@ def first_join_secret(backup_secret: str) -> str:
 
 
 def find_token(link: Link, secret: str) -> TokenInfo | None:
-    accessor = _accessor(secret)
+    accessor = accessor_of(secret)
     return next((info for info in link.read(ListTokens(accessor), Tokens).tokens if info.accessor == accessor), None)
-
-
-def _accessor(secret: str) -> str:
-    return str(uuid.uuid5(uuid.NAMESPACE_OID, hash_of(secret).hex()))
 
 
 def _is_policy_renamed(link: Link) -> bool:
@@ -227,12 +224,12 @@ def create_backup_token(link: Link, secret: str) -> None:
     if not link.read(ListPolicies(policy, brief=True), Policies).policies:
         link.write(AclSetPolicy(str(uuid.uuid4()), policy, read_rules(RULES)[0], RULES), Done)
     if find_token(link, secret) is None:
-        link.write(AclSetToken(_accessor(secret), hash_of(secret), TOKEN_DESCRIPTION, grants=Grants((policy,))), Done)
+        link.write(AclSetToken(accessor_of(secret), hash_of(secret), TOKEN_DESCRIPTION, grants=Grants((policy,))), Done)
 
 
 def create_join_token(link: Link, secret: str, hours: float, policies: Sequence[str] = ()) -> None:
     if find_token(link, secret) is None:
-        link.write(join_token_command(_accessor(secret), secret, hours, policies, reusable=True), Done)
+        link.write(join_token_command(accessor_of(secret), secret, hours, policies, reusable=True), Done)
 
 
 def agent_ticket(link: Link, servers: ServerTicket, secret: str) -> AgentTicket | None:

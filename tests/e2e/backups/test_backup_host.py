@@ -13,6 +13,7 @@ import pytest
 from coordd.errors import ConfigError, ConflictError, TimedOutError
 from coordd.processes.children import program
 from coordd.transport.security import ClusterSecret
+from coordd_cli.access.token_names import accessor_of
 from coordd_cli.core import layout
 from coordd_cli.setup import backups, cluster, host, plan
 from coordd_cli.setup.run import Run
@@ -114,7 +115,7 @@ def test_backup_host_gets_copies_and_is_repaired(units: Units, tmp_path: Path, m
     assert "copies are off" in str(run.say.mock_calls)
 
     revoked = layout.BACKUP_TOKEN.read_text().strip()
-    as_root("acl", "token", "delete", cluster._accessor(revoked))
+    as_root("acl", "token", "delete", accessor_of(revoked))
     with pytest.raises(ConflictError, match="coordctl setup backups"):
         backups.ensure_backups(run, ServerTicket("test", (), restored.secret), restored.restored)
     assert set_up()

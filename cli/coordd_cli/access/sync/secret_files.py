@@ -15,7 +15,7 @@ from pathlib import Path
 from coordd.errors import ConfigError
 from coordd.processes.files import sync_directory, write_atomically
 from coordd_cli.access.sync.snapshot import Snapshot
-from coordd_cli.access.sync.writes import accessor_of
+from coordd_cli.access.token_names import accessor_of
 
 _PENDING = ".token.new"
 _THREADS = 32

@@ -27,11 +27,7 @@ from coordd_cli.access.sync.declarations import (
     Token,
 )
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, rule_declaration
-
-
-def accessor_of(secret: str) -> str:
-    """Derive a new token's accessor, so that a repeated write creates no second token."""
-    return str(uuid.uuid5(uuid.NAMESPACE_OID, hash_of(secret).hex()))
+from coordd_cli.access.token_names import accessor_of
 
 
 class Writes:

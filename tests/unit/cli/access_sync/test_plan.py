@@ -26,7 +26,8 @@ from coordd_cli.access.sync.files import Source, declarations_in
 from coordd_cli.access.sync.plan import Step, make_plan
 from coordd_cli.access.sync.snapshot import Snapshot
 from coordd_cli.access.sync.target import target_of, validate
-from coordd_cli.access.sync.writes import Writes, accessor_of
+from coordd_cli.access.sync.writes import Writes
+from coordd_cli.access.token_names import accessor_of
 from tests.support.seeds import seeds
 from tests.support.state.harness import StateHarness
 
