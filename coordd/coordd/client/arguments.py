@@ -36,6 +36,10 @@ class ArgumentTypeError(InvalidError, TypeError):
     """An argument has the wrong type. Nothing was sent."""
 
 
+class NotRunError(ArgumentTypeError):
+    """A function of the caller has returned its work instead of doing it."""
+
+
 def wrong_type(name: str, expected: str, value: object) -> ArgumentTypeError:
     return ArgumentTypeError(f"{name} must be {expected}, not {'None' if value is None else type(value).__name__}")
 
@@ -175,6 +179,15 @@ def as_function[T](name: str, value: T) -> T:
     if inspect.iscoroutinefunction(value):
         raise ArgumentTypeError(f"{name} must be a plain function, not a coroutine function")
     return as_callable(name, value)
+
+
+def require_run(name: str, result: object) -> None:
+    """Raise NotRunError if a function has returned a coroutine or a generator, whose body has not run."""
+    if inspect.iscoroutine(result):
+        result.close()  # or Python warns that it was never awaited
+        raise NotRunError(f"{name} returned a coroutine, which has not run: await it in a function for asyncio")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise NotRunError(f"{name} returned a generator, which has not run: remove `yield`, or iterate over it")
 
 
 def as_fence(name: str, value: object) -> Fence:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 
+from coordd.client.arguments import require_run
 from coordd.client.background import subscription_log
 from coordd.errors import CoorddError, InternalError
 from coordd.messages.client import View
@@ -10,11 +11,11 @@ from coordd.messages.client import View
 _log = logging.getLogger("coordd.client.blocking")  # programs configure this name
 
 
-def show(callback: Callable[[View | CoorddError], None], view: View | CoorddError) -> None:
+def show(callback: Callable[[View | CoorddError], object], view: View | CoorddError) -> None:
     """Call a subscription's callback, and log its exception. Otherwise one faulty callback would
     end all subscriptions."""
     try:
-        callback(view)
+        require_run("the callback", callback(view))
     except Exception:
         _log.exception("subscription callback failed")
 

@@ -1,12 +1,15 @@
 """Tests that `run_once` and `coordctl lock --once` run each turn once, even for late hosts and across versions."""
 
+from collections.abc import Callable, Iterator
+
 import pytest
 
-from coordd.client import Client, run_once
+from coordd.client import Client, KvList, run_every, run_once
 from coordd.client.recipes.runs import are_done, with_turn
 from coordd.errors import InvalidError
 from coordd.messages.query import KvPair
 from coordd.testing import Cluster
+from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import coordctl
 
 
@@ -53,6 +56,40 @@ def test_deleting_the_done_key_forgets_all_turns(client: Client) -> None:
         assert run_once(client, "job", "2", lambda _: None, ttl=3600)
         assert not run_once(client, "job", "1", lambda _: None, ttl=3600)
         client.kv_delete("job/.done")
+
+
+async def coroutine(_: object) -> None:
+    pytest.fail("begun")
+
+
+def generator(_: object) -> Iterator[None]:
+    yield
+
+
+class Awaitable:
+    def __init__(self, _: object) -> None:
+        pass
+
+    def __await__(self) -> Iterator[None]:
+        yield
+
+
+@pytest.mark.parametrize("work", [coroutine, generator, Awaitable])
+def test_job_that_has_not_run_is_not_recorded(client: Client, work: Callable[[object], object]) -> None:
+    def decorated(lock: object) -> object:
+        return work(lock)
+
+    with pytest.raises(InvalidError, match="work returned"):
+        run_once(client, "job", "1", decorated, ttl=3600)
+    with pytest.raises(InvalidError, match="work returned"):
+        run_every(client, "job", 60, decorated, ttl=3600)
+    assert run_once(client, "job", "1", lambda lock: lock.token, ttl=3600)
+
+
+def test_callback_that_returns_a_coroutine_is_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    subscription = client.subscribe(KvList("app/"), lambda view: coroutine(view))
+    wait_for(lambda: "returned a coroutine, which has not run" in caplog.text, "the error")
+    subscription.close()
 
 
 def test_remembered_turns_are_bounded() -> None:

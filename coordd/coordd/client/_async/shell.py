@@ -4,11 +4,13 @@
 """
 
 import asyncio
+import inspect
 from asyncio import Event, Future, sleep
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from typing import Any, TypeAlias, cast
 
+from coordd.client.arguments import require_run
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
@@ -20,6 +22,7 @@ __all__ = [
     "Event",
     "Future",
     "Worker",
+    "cancel_on",
     "current_worker",
     "has_ended",
     "join",
@@ -39,7 +42,7 @@ Worker: TypeAlias = "asyncio.Task[None]"
 """Work in the background."""
 
 _unfinished: set[asyncio.Task[Any]] = set()
-"""Tasks of `run_to_completion`. An event loop has only weak references, so they could be deleted."""
+"""Tasks that nobody awaits. An event loop has only weak references, so they could be deleted."""
 
 
 def start(work: Callable[[], Coroutine[Any, Any, None]], name: str, status: TaskStatus | None = None) -> Worker:
@@ -75,9 +78,35 @@ async def wait(event: Event, seconds: float) -> None:
             await event.wait()
 
 
-def notify(callback: Callable[[], None], name: str) -> None:
-    """Call an application's callback soon, from the event loop, which handles its exceptions."""
-    asyncio.get_running_loop().call_soon(callback)
+async def cancel_on[T](event: Event, work: Callable[[], Awaitable[T]]) -> T:
+    """Run `work` in the caller's task. If `event` is set meanwhile, cancel it and raise TimeoutError."""
+
+    async def expire() -> None:
+        await event.wait()
+        scope.reschedule(0.0)
+
+    async with asyncio.timeout(None) as scope:
+        watcher = start(expire, "coordd-cancel")
+        try:
+            return await work()
+        finally:
+            watcher.cancel()
+
+
+def notify(callback: Callable[[], object], name: str) -> None:
+    """Call an application's callback soon, from the event loop, which handles its exceptions. If it
+    returns a coroutine, run that as a task."""
+
+    def call() -> None:
+        result = callback()
+        if inspect.iscoroutine(result):
+            task = asyncio.get_running_loop().create_task(result, name=name)
+            _unfinished.add(task)
+            task.add_done_callback(_unfinished.discard)
+        else:
+            require_run("the callback", result)
+
+    asyncio.get_running_loop().call_soon(call)
 
 
 def subscribe(

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from coordd.client.arguments import require_run
 from coordd.client.background import TaskStatus
 from coordd.client.connections import forks
 from coordd.client.freshness import Freshness
@@ -25,6 +26,7 @@ __all__ = [
     "Future",
     "Worker",
     "begin",
+    "cancel_on",
     "current_worker",
     "has_ended",
     "join",
@@ -81,9 +83,14 @@ def sleep(seconds: float) -> None:
     forks.exit_if_inherited()
 
 
-def notify(callback: Callable[[], None], name: str) -> None:
+def cancel_on[T](event: Event, work: Callable[[], T]) -> T:
+    """Call the function. Nobody can cancel a thread, so the function must watch the event itself."""
+    return work()
+
+
+def notify(callback: Callable[[], object], name: str) -> None:
     """Call an application's callback on a thread of its own, where it can't hold up the caller."""
-    start(callback, name)
+    start(lambda: require_run("the callback", callback()), name)
 
 
 class CacheCallback(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The record of a job's completed runs, for `run_once` and `coordctl lock --once`.
+"""The record of a job's completed runs, for `run_once`, `run_every` and `coordctl lock --once`.
 
 A run id ("turn" in keys and parameters) is a string such as a date. The job `nightly` has two keys:
 
@@ -13,7 +13,7 @@ import msgspec
 
 from coordd.messages.query import KvPair
 
-_MAX_RUNS, _MAX_BYTES = 1000, 64 * 1024
+MAX_RUNS, _MAX_BYTES = 1000, 64 * 1024
 
 
 def last_key(name: str) -> str:
@@ -33,7 +33,7 @@ def are_done(last: KvPair | None, turns: KvPair | None) -> tuple[str, ...]:
 
 
 def with_turn(done: tuple[str, ...], turn: str) -> bytes:
-    kept = [*(run_id for run_id in done if run_id != turn), turn][-_MAX_RUNS:]
+    kept = [*(run_id for run_id in done if run_id != turn), turn][-MAX_RUNS:]
     while len(encoded := msgspec.json.encode(kept)) > _MAX_BYTES and len(kept) > 1:
         del kept[: len(kept) // 2]
     return encoded
