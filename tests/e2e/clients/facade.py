@@ -20,6 +20,10 @@ def is_data(kind: object) -> bool:
     return is_plain or any(hasattr(kind, name) for name in fields)
 
 
+_FOR_BOTH = ("run_as_leader", "run_every")
+"""These functions return a coroutine if their client is for asyncio."""
+
+
 def _find_async_twin(name: str) -> Any:
     """Return the class or function for asyncio that corresponds to this public name, or None."""
     return getattr(coordd.client, f"Async{name}", None) or getattr(coordd.client, f"{name}_async", None)
@@ -57,6 +61,8 @@ class Library:
     def __getattr__(self, name: str) -> Any:
         self.used.add(name)
         value, twin = getattr(coordd.client, name, None) or getattr(transactions, name), _find_async_twin(name)
+        if name in _FOR_BOTH:
+            return self.adapt(value, coordd.client.run_once_async)
         return self.adapt(twin if self.is_async and twin else value, twin)
 
     def adapt(self, function: Callable[..., Any], twin: object) -> Callable[..., Any]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, request_types
-from coordd.errors import LockLostError, NoJobError, TimedOutError
+from coordd.errors import InvalidError, LockLostError, NoJobError, TimedOutError
 from coordd.messages.local import DeregisterService
 from tests.e2e.clients.deployment import ROOT_TOKEN
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
@@ -184,6 +184,36 @@ async def run_that_ends_under_the_fault_is_recorded(t: Trial) -> None:
     assert await running
     assert not await t.library.run_once(t.client, t.name, "monday", work, ttl=LONG_TTL_S)
     assert runs == [t.name]
+
+
+async def leader_whose_work_ends_under_the_fault_resigns(t: Trial) -> None:
+    terms: list[int] = []
+
+    async def work(election: Any) -> str:
+        terms.append(election.token)
+        await t.round.began.wait()
+        return "done"
+
+    running = t.start(t.library.run_as_leader(t.client, t.name, work, value="host 1", ttl=LONG_TTL_S))
+    await t.until(lambda: terms or running.done(), "the work to begin")
+    await t.fault_ends()
+    assert (await running, len(terms)) == ("done", 1)
+
+
+async def periodic_job_continues_after_the_fault(t: Trial) -> None:
+    runs: list[int] = []
+
+    async def work(lock: Any) -> object:
+        runs.append(lock.token)
+        await t.round.began.wait()
+        return (each for each in runs) if len(runs) > 1 else None  # only such a mistake ends a thread's loop
+
+    running = t.start(t.library.run_every(t.client, t.name, 1, work, ttl=LONG_TTL_S))
+    await t.until(lambda: runs or running.done(), "the work to begin")
+    await t.fault_ends()
+    with pytest.raises(InvalidError, match="work returned a generator"):
+        await running
+    assert len(json.loads((await t.admin.kv_get(f"{t.name}/.done/turns")).value)) == 1
 
 
 async def caches_and_service_work_without_a_block(t: Trial) -> None:

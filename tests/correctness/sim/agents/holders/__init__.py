@@ -6,6 +6,6 @@
     apps         an application's process, which cancels and repeats its calls
     proxy        HTTP requests that hang, arrive late or get no response
 
-The asyncio programs use HTTP or the agent's socket. The threaded programs are the unchanged text of
-docs/recipes.md, and use HTTP (see `applications`).
+The asyncio programs use HTTP or the agent's socket. The threaded programs are the text of
+docs/recipes.md, apart from the length of a period, and use HTTP (see `applications`).
 """

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -97,13 +98,13 @@ class App(Process):
         await asyncio.sleep(self.draw_work_s())
         self.maybe_cancel()
 
-    async def run_recipe(self, heading: str, on_print: Callable[..., None]) -> None:
-        """Run the first program under a heading of recipes.md. `on_print` gets its globals and what it prints."""
+    async def run_recipe(self, heading: str, on_print: Callable[..., None], edit: Callable[[str], str]) -> None:
+        """Run the first program under a heading of recipes.md. `on_print` gets its variables and what it prints."""
         match = re.search(rf"^## {heading}\n.*?^```python\n(.*?)^```", _RECIPES.read_text(), re.DOTALL | re.MULTILINE)
         assert match, f"recipes.md has no program under {heading!r}"
         names: dict[str, Any] = {}
-        names["print"] = lambda *words, flush=False: on_print(names, *words)
-        await self.run_threads(partial(self._execute, match[1], names))
+        names["print"] = lambda *words, flush=False: on_print({**names, **sys._getframe(1).f_locals}, *words)
+        await self.run_threads(partial(self._execute, edit(match[1]), names))
 
     def _execute(self, source: str, names: dict[str, Any]) -> None:
         try:

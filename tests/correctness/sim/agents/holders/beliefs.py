@@ -39,12 +39,12 @@ class Beliefs:
         self.destroyed_sessions: set[str] = set()
         self.is_restored = False
         """Whether a restore has begun."""
-        self._cluster = cluster
+        self.cluster = cluster
 
     def add(self, belief: Belief, limit: int = 1, is_excused: Callable[[Belief], bool] = lambda belief: False) -> None:
         """Add a holder, and check that all holders are shared or within the limit."""
         subject = belief.name.partition("/")[0]
-        self._cluster.record(belief.app.name, f"holds {belief.name}{' shared' * belief.is_shared}")
+        self.cluster.record(belief.app.name, f"holds {belief.name}{' shared' * belief.is_shared}")
         belief.app.counts[f"held: {subject}"] += 1
         if not belief.is_shared:
             belief.app.proxy.deliver_delayed()
@@ -60,7 +60,7 @@ class Beliefs:
 
     def remove(self, app: App, name: str | None = None) -> None:
         """End an application's belief in one name, or in all."""
-        self._cluster.record(app.name, f"no longer holds {name or 'anything'}")
+        self.cluster.record(app.name, f"no longer holds {name or 'anything'}")
         self.current = [each for each in self.current if each.app is not app or name not in (None, each.name)]
 
     @contextlib.contextmanager

@@ -10,19 +10,28 @@ import itertools
 import math
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
+from coordd.access.authorizer import ALLOW_ALL
 from coordd.client import (
     AsyncBarrier,
     AsyncClient,
+    AsyncElection,
     AsyncHttpClient,
     AsyncLock,
     AsyncRateLimit,
     AsyncShards,
     AsyncWorkQueue,
+    Lock,
+    run_as_leader,
+    run_every,
 )
+from coordd.client.recipes import runs
 from coordd.errors import CoorddError, NoJobError, TimedOutError
+from coordd.messages.query import KvGet, ListLocks
 from tests.correctness.sim.agents.holders.apps import THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Belief, Beliefs, passes_check
 
@@ -43,9 +52,12 @@ class Program:
 
     async def _run_recipe(self, app: App) -> None:
         try:
-            await app.run_recipe(self.heading, partial(self.on_print, app))
+            await app.run_recipe(self.heading, partial(self.on_print, app), self.edit)
         finally:
             self.beliefs.remove(app)
+
+    def edit(self, source: str) -> str:
+        return source
 
     async def call(self, app: App) -> None:
         raise NotImplementedError
@@ -162,12 +174,34 @@ class FencedSemaphore(Semaphore):
     fenced = True
 
 
+@contextlib.contextmanager
+def working(beliefs: Beliefs, app: App, lock: AsyncLock) -> Iterator[None]:
+    """Believe in a lock until the block ends, like work that never checks it and relies on its cancellation."""
+    beliefs.add(Belief(app, lock.name, lock.session))
+    try:
+        yield
+    finally:
+        beliefs.remove(app)
+
+
 class Election(Program):
     name = "scheduler"
     heading = "Leader-elected worker"
 
+    async def _lead(self, app: App, election: AsyncElection) -> None:
+        app.counts["terms of run_as_leader"] += 1
+        with working(self.beliefs, app, election):
+            while app.rng.happens(0.7):
+                await app.client.kv_put(f"{self.name}/last-run", app.name, fence=election.fence)
+                await app.work()
+
     async def call(self, app: App) -> None:
         app.maybe_cancel()
+        if app.rng.happens(0.5):
+            try:
+                return await run_as_leader(app.client, self.name, partial(self._lead, app), value=app.name, ttl=TTL_S)
+            except CoorddError as error:
+                return self.beliefs.fail(self.name, f"has ended the loop of {app.name} with {error!r}")
         async with app.client.election(self.name, app.name, ttl=TTL_S, wait=app.draw_wait()) as election:
             with self.beliefs.holding(app, election):
                 await election.proclaim(f"{app.name} leads")
@@ -177,6 +211,60 @@ class Election(Program):
         if words[0] == "leading":
             election = names["election"]
             self.beliefs.add(Belief(app, self.name, election.session, partial(passes_check, election)))
+
+
+class Periodic(Program):
+    """Runs never overlap, none begins in a recorded period, and no fault ends a loop."""
+
+    name = "report"
+    heading = "Periodic job"
+    _PERIOD_S = 3
+
+    def edit(self, source: str) -> str:
+        assert '"report", 60,' in source
+        return source.replace('"report", 60,', f'"report", {self._PERIOD_S},')
+
+    async def call(self, app: App) -> None:
+        app.maybe_cancel()
+        try:
+            await run_every(app.client, self.name, self._PERIOD_S, partial(self._report, app), ttl=TTL_S)
+        except CoorddError as error:
+            self.beliefs.fail(self.name, f"has ended the loop of {app.name} with {error!r}")
+
+    async def _report(self, app: App, lock: AsyncLock) -> None:
+        self._require_unrecorded(app, lock)
+        with working(self.beliefs, app, lock):
+            await app.work()
+        if app.rng.happens(0.2):
+            raise OSError("the job has failed")
+
+    def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
+        self._require_unrecorded(app, names["lock"])
+        with self.beliefs.holding(app, names["lock"]):
+            time.sleep(app.draw_work_s())
+
+    def _require_unrecorded(self, app: App, lock: AsyncLock | Lock) -> None:
+        """Compare the run's period with the record in the newest state of the servers."""
+        machines = [server.machine for server in self.beliefs.cluster.servers.values() if server.up]
+
+        def read(query: KvGet | ListLocks) -> Any:
+            return max(machines, key=lambda machine: machine.applied).query(query, ALLOW_ALL).value
+
+        locks = read(ListLocks(self.name)).locks if machines else ()
+        for since in (holder.since for each in locks for holder in each.holders if holder.token == lock.token):
+            start = datetime.fromtimestamp(since // (self._PERIOD_S * 10**9) * self._PERIOD_S, UTC)
+            keys = runs.last_key(self.name), runs.turns_key(self.name)
+            done = runs.are_done(*(next(iter(read(KvGet(key)).pairs), None) for key in keys))
+            app.counts["periods compared with a record"] += bool(done)
+            if start in map(datetime.fromisoformat, done):
+                self.beliefs.fail(self.name, f"runs the recorded period {start} again in {app.name}")
+
+    async def probe(self, client: AsyncClient) -> None:
+        has_run = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            loop = group.create_task(run_every(client, self.name, self._PERIOD_S, lambda _: has_run.set()))
+            await has_run.wait()
+            loop.cancel()
 
 
 class Shards(Program):
@@ -323,4 +411,5 @@ PROGRAMS = (
     Queue,
     Barrier,
     RateLimit,
+    Periodic,
 )

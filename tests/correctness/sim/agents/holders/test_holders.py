@@ -6,7 +6,7 @@ import pytest
 
 from tests.correctness.sim.agents.holders.simulation import run
 
-SEED = 16
+SEED = 17
 
 
 @pytest.mark.slow
