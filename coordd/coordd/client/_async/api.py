@@ -389,11 +389,15 @@ class AsyncRequests(ABC):
         """Destroy a session, which releases its locks."""
         await self.ask(request_types.write(DestroySession(as_str("session", session))))
 
-    async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
-        """Return the instances of a service without a critical check, as DNS does.
-        Raises: DeniedError if the token may not read the service, or any node."""
+    async def instances(
+        self, service: str, *, tag: str | None = None, consistency: Consistency = "default"
+    ) -> tuple[HealthEntry, ...]:
+        """Return the instances of a service without a critical check, as DNS does. `tag` selects as in
+        `TAG.NAME.service.coord`: case is ignored, and `v2.eu` requires both tags if no instance has that one.
+        Raises: DeniedError if the token may not read the service, or any node; InvalidError if `tag` is empty."""
+        tag = as_tag(tag)
         result = await self._read_list(ServiceHealth(as_str("service", service)), consistency)
-        return healthy_instances(result.value)
+        return healthy_instances(result.value, tag)
 
     async def drain(
         self, node: str, *, service: str | msgspec.UnsetType = msgspec.UNSET, reason: str = "", force: bool = False
@@ -561,9 +565,23 @@ class AsyncRequests(ABC):
                 yield leader
 
 
-def healthy_instances(result: QueryResult) -> tuple[HealthEntry, ...]:
-    """Return the instances without a critical check from the result of `ServiceHealth`."""
-    return tuple(entry for entry in request_types.expect(result, Health).entries if entry.status != "critical")
+def healthy_instances(result: QueryResult, tag: str | None = None) -> tuple[HealthEntry, ...]:
+    """Return the instances without a critical check from the result of `ServiceHealth`. `tag` selects
+    as DNS does by default."""
+    entries = request_types.expect(result, Health).entries
+    if tag is not None:
+        tag = tag.lower()
+        tags = [{name.lower() for name in entry.service.service.tags} for entry in entries]
+        wanted = {tag} if any(tag in own for own in tags) else set(tag.split("."))
+        entries = tuple(entry for entry, own in zip(entries, tags, strict=True) if wanted <= own)
+    return tuple(entry for entry in entries if entry.status != "critical")
+
+
+def as_tag(tag: object) -> str | None:
+    """Check the argument `tag`. An empty one, as from an unset variable, must not select all instances."""
+    if (text := optional(as_str, "tag", tag)) == "":
+        raise InvalidError("tag must not be empty; pass None to select all instances")
+    return text
 
 
 def as_client(client: AsyncRequests) -> AsyncRequests:
