@@ -115,7 +115,7 @@ def polls():
 
 name, views, sent = f"app-{{os.getpid()}}", [], []
 client, locker = connect(timeout={TIMEOUT_S}), connect(timeout={TIMEOUT_S})
-with Service(client, name, ttl=3), locker.lock(name, ttl=3600), KvCache(client, name) as cache:
+with Service(client, name, ttl=3), locker.lock(name, ttl=3600), KvCache(client, name + "/") as cache:
     subscription = locker.subscribe(KvGet(name), views.append)
     wait_for(lambda: views, "the first view")
     assert len(running_loops()) == len(polls()) == 2
@@ -201,12 +201,12 @@ import json
 client = connect(timeout={TIMEOUT_S})
 import coordd.client._sync.caches
 coordd.client._sync.caches.STALE_S = {TIMEOUT_S}  # the first read outlasts a stall
-cache = KvCache(client, "app-color").__enter__()
+cache = KvCache(client, "app-settings/").__enter__()
 
 def application(environ, start_response):
     with client.lock("app-color", ttl=3600):
         start_response("200 OK", [])
-    return [json.dumps(str(cache.error or cache.values[""])).encode()]
+    return [json.dumps(str(cache.error or cache.values["color"])).encode()]
 """
 
 
@@ -342,10 +342,10 @@ def test_subscription_continues_in_a_preloaded_worker(
 def test_preloaded_worker_has_locks_and_caches(
     deployment: Deployment, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    deployment.admin.kv_put("app-color", "red")
+    deployment.admin.kv_put("app-settings/color", "red")
     with gunicorn(environment, tmp_path, IMPORT + LOCKING_APP) as port:
         assert wait_for(lambda: get(port), "the first response") == "red"
-        deployment.admin.kv_put("app-color", "green")
+        deployment.admin.kv_put("app-settings/color", "green")
         wait_for(lambda: get(port) == "green", "the change")
 
 

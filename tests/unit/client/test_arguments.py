@@ -114,7 +114,7 @@ def annotations(function: Callable[..., Any]) -> dict[str, str]:
 def with_right_arguments(function: Callable[..., Any], client: Any) -> Callable[..., Any]:
     kinds, right = annotations(function), RIGHT | {"Requests": client}
     required = (name for name, p in inspect.signature(function).parameters.items() if p.default is p.empty)
-    return partial(function, **{name: right.get(kinds[name]) for name in required})
+    return partial(function, **{name: "a/" if name == "prefix" else right.get(kinds[name]) for name in required})
 
 
 def public_functions(client: Any) -> Iterator[Callable[..., Any]]:

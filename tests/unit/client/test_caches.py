@@ -4,12 +4,15 @@ import asyncio
 import json
 import multiprocessing
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
 import jinja2
+import msgspec
+import pydantic
 import pytest
 from msgspec.structs import replace
 
@@ -29,6 +32,7 @@ from coordd.client._sync.shell import begin
 from coordd.client.protocol import visibility
 from coordd.client.settings import clock
 from coordd.errors import (
+    ConfigError,
     CoorddError,
     DeniedError,
     InvalidError,
@@ -70,6 +74,9 @@ class Client:
         if self.first:
             begin(callback, self.first.pop(0))
         return subscription
+
+    def read(self, query: Query, **options: object) -> ReadResult:
+        raise NoLeaderError("no quorum")
 
 
 class RestrictedClient(Client):
@@ -197,6 +204,7 @@ def test_cache_that_was_never_entered_has_no_content_to_read() -> None:
         lambda: cache.values.get("limit", "1"),
         lambda: "limit" in cache.values,
         lambda: dict(cache.values),
+        lambda: cache.value,
         lambda: cache.values == {},
         lambda: bool(service.instances),
         lambda: service.instances[0],
@@ -302,3 +310,156 @@ def test_closing_wakes_a_thread_that_waits_for_the_first_result() -> None:
     wait_for(starting.done)
     with pytest.raises(NoAnswerError, match="closed"):
         starting.result()
+
+
+def test_start_that_times_out_names_the_cause() -> None:
+    with (
+        patch("coordd.client._sync.caches.clock", return_value=0.0),  # a stall leaves time for the read
+        pytest.raises(NoAnswerError, match=r"within 0\.2 s: no quorum") as raised,
+    ):
+        KvCache(Client(), "app/", wait=0.2).start()
+    assert isinstance(raised.value.__cause__, NoLeaderError)
+
+
+@pytest.mark.parametrize("prefix", ["app", "app/v2", "café"])
+def test_prefix_without_a_separator_is_refused(prefix: str) -> None:
+    with pytest.raises(InvalidError, match=f"use '{prefix}/'"):
+        KvCache(Client(), prefix)
+
+
+@pytest.mark.parametrize("prefix", ["", "app/", "app.", "app:", "APP_", "app-"])
+def test_prefix_with_any_separator_is_accepted(prefix: str) -> None:
+    KvCache(Client(), prefix)
+
+
+def test_empty_tag_is_refused() -> None:
+    with pytest.raises(InvalidError, match="tag"):
+        ServiceCache(Client(), "web", tag="")
+
+
+# --- parse -----------------------------------------------------------------------------------------------------------
+
+
+class Model(pydantic.BaseModel, extra="forbid"):
+    limit: int
+
+
+class Struct(msgspec.Struct, forbid_unknown_fields=True):
+    limit: int
+
+
+def pop_limit(values: dict[str, str]) -> int:
+    return int(values.pop("limit"))
+
+
+PARSERS = {
+    "pydantic": Model.model_validate,
+    "keywords": lambda values: Model(**values),
+    "msgspec": lambda values: msgspec.convert(values, Struct, strict=False),
+    "mutating": pop_limit,
+    "returns None": lambda values: None if values["limit"].isdigit() else 1 / 0,
+    "exits": lambda values: int(values["limit"]) if values["limit"].isdigit() else sys.exit(values["limit"]),
+}
+each_parser = pytest.mark.parametrize("parse", PARSERS.values(), ids=PARSERS)
+
+
+@each_parser
+def test_invalid_settings_keep_the_last_valid_content(parse: Callable, caplog: pytest.LogCaptureFixture) -> None:
+    client = Client(view(limit=b"10", **{"": b"", "directory/": b""}))
+    with KvCache(client, "app/", parse=parse) as cache:
+        values, send = cache.values, client.subscriptions[0].send
+        assert values == {"limit": "10", "": "", "directory/": ""}
+        for secret in (b"hunter2", b"hunter2", b"hunter3"):
+            send(view(limit=secret, **{"": b"", "directory/": b""}))
+            assert (cache.value, cache.values) == (parse({"limit": "10"}), values)
+            assert isinstance(cache.error, ConfigError)
+            assert cache.error.__cause__ is not None
+            assert not cache.freshness.is_current()
+        assert "'app/' after a change of 'limit': parse raised" in str(cache.error)
+        assert caplog.messages == 2 * [f"{cache.error}; keeping the last valid settings"]
+        assert "hunter" not in caplog.text
+        send(view(limit=b"20"))
+        assert (cache.value, cache.values) == (parse({"limit": "20"}), {"limit": "20"})
+        assert (cache.error, cache.freshness.age()) == (None, 0)
+
+
+@each_parser
+def test_invalid_settings_fail_the_start(parse: Callable, caplog: pytest.LogCaptureFixture) -> None:
+    cache = KvCache(client := Client(view(limit=b"hunter2")), "app/", parse=parse)
+    with pytest.raises(ConfigError, match=r"^invalid settings under prefix 'app/': parse raised \w+$") as raised:
+        cache.start()
+    assert raised.value.__cause__ is not None
+    assert (cache.error, caplog.messages) == (raised.value, [])
+    with pytest.raises(InvalidError, match="start has failed"):
+        _ = cache.value
+    wait_for(lambda: client.subscriptions[0].closed)
+
+
+def test_value_without_parse_is_the_mapping() -> None:
+    with KvCache(Client(view(limit=b"10")), "app/") as cache:
+        assert cache.value is cache.values
+
+
+def test_parse_must_be_a_plain_function() -> None:
+    async def parse(values: dict[str, str]) -> None: ...
+
+    with pytest.raises(TypeError, match="plain function"):
+        KvCache(Client(), "app/", parse=parse)
+    with pytest.raises(ConfigError, match="plain function"):
+        KvCache(Client(view()), "app/", parse=lambda values: parse(values)).start()
+
+
+def test_lagging_first_view_does_not_fail_the_start() -> None:
+    client = RestrictedClient(view())
+    client.stored = view(limit=b"10")
+    with patch.object(client, "read", wraps=client.read) as read, patch("coordd.client._sync.caches.STALE_S", 3600.0):
+        starting = begin(KvCache(client, "app/", parse=pop_limit).start)
+        wait_for(lambda: read.called or starting.done())
+        client.subscriptions[0].send(client.stored)
+        wait_for(starting.done)
+    assert starting.result().value == 10
+    starting.result().close()
+
+
+def test_failed_updates_outrank_invalid_settings_and_do_not_reset_their_age(caplog: pytest.LogCaptureFixture) -> None:
+    client, denied = Client(view(limit=b"10")), DeniedError("no")
+    with KvCache(client, "app/", parse=pop_limit) as cache:
+        client.subscriptions[0].send(view())
+        invalid, current_at = cache.error, cache.freshness.current_at
+        client.subscriptions[0].freshness.lapse()
+        wait_for(lambda: isinstance(cache.error, NoLeaderError))
+        client.subscriptions[0].freshness.confirm(clock(), 3600)
+        client.subscriptions[0].send(denied)
+        assert cache.error is denied
+        wait_for(lambda: len(client.subscriptions) == 2)
+        client.subscriptions[1].send(view())
+        assert (cache.value, cache.error, cache.freshness.current_at) == (10, invalid, current_at)
+        assert caplog.text.count("invalid settings") == 1
+        client.subscriptions[1].send(view(limit=b"10"))
+        assert (cache.value, cache.error, cache.freshness.age()) == (10, None, 0)
+
+
+@pytest.mark.parametrize("visible", [{}, {"other": b"1"}])
+def test_filtered_view_is_parsed_too(visible: dict[str, bytes]) -> None:
+    client = RestrictedClient(view(limit=b"10"))
+    with KvCache(client, "app/", parse=pop_limit) as cache:
+        client.send_filtered(**visible)
+        wait_for(lambda: isinstance(cache.error, ConfigError))
+        assert cache.value == 10
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize(("limit", "expected"), [(b"5", 15), (b"five", 10)])
+def test_child_parses_before_its_first_read(limit: bytes, expected: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`parse` reads the cache, and must not wait for its own result."""
+    monkeypatch.setattr("coordd.client._sync.caches.STALE_S", 3600.0)
+    client = Client(view(limit=b"10"), view(limit=limit))
+    cache = KvCache(client, "app/", parse=lambda values: int(cache.values.get("limit", 0)) + pop_limit(values))
+    with cache:
+        child = multiprocessing.get_context("fork").Process(target=lambda: os._exit(cache.value))
+        child.start()
+        try:
+            assert wait_for(lambda: child.exitcode, "the child's read") == expected
+        finally:
+            child.kill()
+            child.join()

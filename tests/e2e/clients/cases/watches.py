@@ -5,7 +5,7 @@ from contextlib import aclosing
 from typing import Any
 
 from coordd.client import KvGet, Leader, ServiceHealth, View, settings
-from coordd.errors import CoorddError, DeniedError
+from coordd.errors import ConfigError, CoorddError, DeniedError
 from coordd.messages.command import AclDeleteToken, Register, ServiceDefinition
 from coordd.messages.query import Query
 from tests.e2e.clients.differences import Situation
@@ -144,6 +144,31 @@ async def caches_follow_or_report_their_age(t: Trial) -> None:
         await t.until(lambda: keys.values == {"limit": "2"} and service.instances, "the changes")
         await t.until(lambda: not (keys.freshness.age() or service.freshness.age()), "current caches")
         await t.until(lambda: keys.error is service.error is None, "`error` to be cleared")
+
+
+async def cache_keeps_its_last_valid_value(t: Trial) -> None:
+    await t.admin.kv_put(f"{t.name}/limit", "1")
+    async with t.library.KvCache(t.client, f"{t.name}/", parse=lambda keys: int(keys.get("limit", 0))) as settings:
+        await t.until(lambda: settings.value, "the key")  # the first result may come from a follower that lags
+        await t.admin.kv_put(f"{t.name}/limit", "two")
+        await t.until(lambda: isinstance(settings.error, ConfigError), "the invalid value to be reported")
+        await t.fault_begins()
+        if t.fault.is_outage:
+            await t.until(lambda: not isinstance(settings.error, ConfigError | None), "the outage to be reported")
+        assert (settings.value, settings.values, settings.freshness.is_current()) == (1, {"limit": "1"}, False)
+        await t.fault_ends()
+        await t.admin.kv_put(f"{t.name}/limit", "2")
+        await t.until(lambda: (settings.value, settings.error, settings.freshness.age()) == (2, None, 0), "the change")
+
+
+async def service_cache_selects_by_tag(t: Trial) -> None:
+    async with t.library.ServiceCache(t.client, t.name, tag="V2") as service:
+        await t.fault_begins()
+        await t.fault_ends()
+        services = tuple(ServiceDefinition(tag, t.name, tags=(tag,), port=80) for tag in ("v1", "v2"))
+        await t.admin.write(Register(t.name, "192.0.2.1", services=services))
+        await t.until(lambda: service.instances, "the instance")
+        assert [entry.service.service.id for entry in service.instances] == ["v2"]
 
 
 async def changes_arrive_once_and_in_order(t: Trial) -> None:
