@@ -37,7 +37,7 @@ MEMBERS = {
         was_ephemeral modify_index is_held
     """,
     "Keys": "keys",
-    "KvCache": "__init__ values error start close freshness",
+    "KvCache": "__init__ value values error start close freshness",
     "KvDelete": "key cas fence",
     "KvDeleteTree": "prefix in_parts until",
     "KvEvent": "revision pair deleted previous",
