@@ -12,6 +12,7 @@ MAY_BE_SILENT = {
     "clear_if_possible": "it runs in the foreground, and the leader deletes the chunks anyway",
     "AsyncEphemeralKey._begin": "the caller gets the first error, and the session expires anyway",
     "AsyncRenewer._retry": "the lock has reported the error, and the cleanup is retried",
+    "_AsyncCache._wait_if_lagging": "the start then raises the error of the invalid settings",
     "Client.close": "the client's registration expires anyway",
     "HttpClient._probe_version": "an unanswered probe refuses nothing",
     "AsyncHttpClient._probe_version": "an unanswered probe refuses nothing",
