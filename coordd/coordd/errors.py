@@ -123,7 +123,14 @@ class NoAnswerError(TimedOutError):
 
 
 class LockTakenError(TimedOutError):
-    """The wait timed out while the lock was held by others."""
+    """Others held the lock until the wait timed out. With `wait=0`, the error is also a
+    ConflictError, and is not `retryable`."""
+
+
+class LockHeldError(ConflictError, LockTakenError):
+    """Others hold the lock, and the caller did not want to wait. Callers catch either base class."""
+
+    retryable = False
 
 
 class NoJobError(TimedOutError):

@@ -6,6 +6,7 @@ from coordd.errors import (
     ConfigError,
     CoorddError,
     DeniedError,
+    LockHeldError,
     LockLostError,
     NoLeaderError,
     NotFoundError,
@@ -50,6 +51,7 @@ _BY_ERROR: dict[type[CoorddError], ExitCode] = {
     LockLostError: ExitCode.LOCK_LOST,
     OutcomeUnknownError: ExitCode.OUTCOME_UNKNOWN,
     UnknownClientError: ExitCode.OUTCOME_UNKNOWN,
+    LockHeldError: ExitCode.ERROR,  # as in flock; it is a TimedOutError too
     TimedOutError: ExitCode.TIMED_OUT,
 }
 

@@ -22,7 +22,7 @@ import msgspec
 from coordd.client import request_types
 from coordd.client.recipes.steps import Steps
 from coordd.client.request_types import ClientRequest
-from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError
+from coordd.errors import ConflictError, InvalidError, LockHeldError, LockLostError, LockTakenError, NotFoundError
 from coordd.messages.command import Done
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
@@ -48,9 +48,9 @@ def take(
     name: str, session: str, places: int, wait: float | None, lost: Callable[[], bool], clock: Callable[[], float]
 ) -> Steps[Index]:
     """Wait for a slot, and return the index of the write that acquired it. `lost` returns whether
-    the session may have expired. Raises: ConflictError if no slot is free and `wait` is 0, or if
-    the name is used for something else; LockTakenError on timeout; LockLostError if the session may
-    have expired."""
+    the session may have expired. Raises: LockTakenError if no slot became free within `wait`;
+    ConflictError if the name is used for something else; LockLostError if the session may have
+    expired."""
     deadline = None if wait is None else clock() + wait
     announced = yield _announce(name, session)
     index, longest, tries = 0, _MAX_WAIT_S, _TRIES
@@ -80,7 +80,7 @@ def take(
                 return request_types.expect(done, Done).index
             index, longest = answer.index, _RETRY_S  # another client has changed the list first
         elif wait == 0:
-            raise ConflictError(f"all {places} slots of {name!r} are taken", reason=Conflict.LOCK_HELD.name)
+            raise LockHeldError(f"all {places} slots of {name!r} are taken", reason=Conflict.LOCK_HELD.name)
         elif left <= 0:
             raise LockTakenError(f"no slot of {name!r} became free within {wait} s")
         else:
