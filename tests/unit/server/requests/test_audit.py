@@ -94,7 +94,7 @@ def test_changes_and_denials_are_logged_with_caller_and_request(make_server: Mak
             "request": "RemoveServersRequest",
             "about": "servers=('s2',) force=False shrink=False",
             "outcome": "denied",
-            "reason": "ACL token not found: it is unknown here, or was deleted",
+            "reason": "ACL token not found: it is unknown here, has expired, or was deleted",
         },
     ]
 
