@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd import limits
-from coordd.errors import CoorddError, NoLeaderError
+from coordd.errors import ConflictError, CoorddError, NoLeaderError
+from coordd.messages import reasons
 from coordd.messages.bootstrap import UNREACHABLE
 from coordd.messages.client import (
     AddServerRequest,
@@ -315,7 +316,13 @@ def transfer_leader(
     ] = None,
 ) -> None:
     """Transfer leadership to another server."""
-    reply = call.link.request(TransferRequest(name or ""), Ok)
+    try:
+        reply = call.link.request(TransferRequest(name or ""), Ok)
+    except ConflictError as error:
+        if error.reason != reasons.ALREADY_LEADER:
+            raise
+        call.render.done(f"{name} already leads", leader=name)
+        return
     # The text begins with the new leader's id.
     leader = name or server_name(ServerId(reply.text.partition(" ")[0])) or "another server"
     call.render.done(f"{leader} leads", leader=leader)

@@ -97,7 +97,9 @@ class Authority:
         if identity is None:
             if self.delegated_acl is None and not self._node.machine.is_acl_bootstrapped():
                 raise reasons.unknown_token_before_bootstrap()
-            raise DeniedError("ACL token not found: it is unknown here, has expired, or was deleted", reason=reasons.UNKNOWN_TOKEN)
+            raise DeniedError(
+                "ACL token not found: it is unknown here, has expired, or was deleted", reason=reasons.UNKNOWN_TOKEN
+            )
         return identity
 
     def require_state(self) -> None:

@@ -81,7 +81,8 @@ def test_examples_of_the_readme_print_what_it_shows(environment: dict[str, str],
     path = {"PATH": f"{Path(sys.executable).parent}:{environment['PATH']}"}
     with running(environment, "--servers", "3", "--data-dir", str(short_dir), *dev_ports()) as process:
         shell = environment | path | exported(read_instructions(process))
-        coordctl("operator", "raft", "transfer-leader", "s1", environment=shell)  # it fails if s1 leads, as shown
+        for _ in range(2):  # the second time, s1 already leads
+            assert coordctl("operator", "raft", "transfer-leader", "s1", environment=shell).returncode == 0
         for command, shown in (*jobs, *reasons):
             assert_prints(command, shown, shell)
 

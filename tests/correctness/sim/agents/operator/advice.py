@@ -226,7 +226,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^coordctl: the connection was lost before the response arrived": try_again,
     r"^coordctl: server \w+ is a standby or a learner, and only a voter can lead": nothing,
     r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
-    r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,
+    r"^coordctl: no server \S+ in the configuration": nothing,
     r"^coordctl: (another membership change is under way|server \w+ is already being added)": try_again,
     r"^coordctl: there is no (token with the accessor|node) ": nothing,
     # Agents.
