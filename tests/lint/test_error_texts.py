@@ -31,6 +31,7 @@ ALLOWED = {
     "call.explain_denial": "replaces the last sentence, which follows any quoted name",
     "check_kinds.find_error": "removes the place of a setting",
     "consul_paths._examine": "removes the file's name",
+    "denials._text": "names a key only once",
     "http._without_echo": "masks a password",
     "labels._service": "removes the place of a setting",
     "environment.load_settings": "names the variable of a missing setting",

@@ -274,9 +274,11 @@ class Resolved:
 
     def token_arguments(self) -> dict[str, Any]:
         """Return the argument `token` or `token_file` for a new client, which reads the file again.
-        Raises: ConfigError."""
+        The token has no source, because `Call.explain_denial` names it. Raises: ConfigError."""
+        from coordd.client.token_rotation import SourcedToken
+
         if (rotation := self._token_file()) is None:
-            return {"token": self.read_token()}
+            return {"token": SourcedToken(self.read_token())}
         rotation.reread_soon()
         return {"token_file": rotation}
 

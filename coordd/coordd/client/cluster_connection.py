@@ -36,6 +36,7 @@ class ClusterConnection(AsyncClient):
         **options: Any,
     ) -> None:
         super().__init__(servers, **options)
+        self._core.is_relay = True
         self._core.root.servers.set_other_keys(other_keys)
         self._on_servers = on_servers
         self._on_members = on_members

@@ -3,7 +3,8 @@
 from contextlib import nullcontext
 from typing import Any, Protocol
 
-from coordd.client.token_rotation import TokenRotation
+from coordd.client.token_rotation import TokenRotation, with_source
+from coordd.errors import DeniedError
 
 
 class ClientInternals(Protocol):
@@ -36,3 +37,8 @@ def internals_of(client: ClientInternals) -> ClientInternals:
     except AttributeError:
         return _Defaults(client)
     return client
+
+
+def with_token_source(client: object, error: DeniedError) -> DeniedError:
+    """Name the source of the client's token in a denial that no server has sent."""
+    return DeniedError(with_source(error.text, getattr(client, "_token_source", "")), error.hint, error.reason)

@@ -16,6 +16,7 @@ from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock, release_or_l
 from coordd.client._async.retrying import Limit, for_seconds, retry
 from coordd.client._async.shell import sleep, start
 from coordd.client.arguments import as_bytes
+from coordd.client.internals import with_token_source
 from coordd.client.recipes import elections
 from coordd.client.recipes.locks import Hold
 from coordd.errors import ConflictError, CoorddError, DeniedError, LockLostError
@@ -61,7 +62,8 @@ class AsyncElection(AsyncLock):
                     if hold.releasing or not hold.tokens:
                         return
                     if result.filtered:
-                        self._watching.failed(DeniedError(f"the token may not read the key {query.key!r}"))
+                        denial = DeniedError(f"the token may not read the key {query.key!r}")
+                        self._watching.failed(with_token_source(self._client, denial))
                         return
                     if elections.leader_in(result) is None:
                         again = elections.proclaim(hold.fences[0], hold.session, self.value or "")

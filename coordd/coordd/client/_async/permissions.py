@@ -6,7 +6,7 @@ from typing import Protocol
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client import request_types
 from coordd.client.background import TaskStatus
-from coordd.client.internals import ClientInternals, internals_of
+from coordd.client.internals import ClientInternals, internals_of, with_token_source
 from coordd.client.protocol import visibility
 from coordd.client.protocol.progress import STALE_S
 from coordd.client.settings import clock
@@ -48,7 +48,7 @@ async def require_visible(
     if visibility.is_empty(filtered):
         rules = await read_rules(client, None, consistency)
         if visibility.is_hidden(rules, query, filtered):
-            raise visibility.hidden_error(query)
+            raise with_token_source(client, visibility.hidden_error(query))
 
 
 class AsyncAccessMonitor:
@@ -70,6 +70,6 @@ class AsyncAccessMonitor:
                 self.status.failed(error)
                 return
             if visibility.is_hidden(rules, self._query, result.value):
-                self.status.failed(visibility.hidden_error(self._query))
+                self.status.failed(with_token_source(self._client, visibility.hidden_error(self._query)))
             else:
                 self.status.succeeded()
