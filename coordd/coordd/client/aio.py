@@ -146,6 +146,10 @@ class AsyncClient(AsyncRequests):
         return self._core.root.rotation
 
     @property
+    def _token_source(self) -> str:
+        return self._core.token_source
+
+    @property
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers."""
         return frozenset(self._core.root.servers.up)

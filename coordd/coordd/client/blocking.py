@@ -242,6 +242,10 @@ class Client(AnyClient):
         return self._core.root.rotation
 
     @property
+    def _token_source(self) -> str:
+        return self._core.token_source
+
+    @property
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers, or of the agent."""
         return frozenset(self._core.root.servers.up)
