@@ -196,3 +196,30 @@ def test_http_client_without_locks_works_in_a_child(agent: LocalAgent, name: str
         in_child(work)
     """
     assert run_program("HttpClient", agent, name, main) == ["True"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_taken_lock_raises_both_errors_and_a_stale_fence_does_not(agent: LocalAgent, name: str, kind: str) -> None:
+    main = """
+    import pickle
+
+    async def report(attempt):
+        try:
+            await attempt()
+        except CoorddError as error:
+            error = pickle.loads(pickle.dumps(error))
+            print(isinstance(error, LockTakenError), isinstance(error, ConflictError), error.retryable, sep=",")
+
+    async def main():
+        once = (run_once, run_once_async)["Asy" in kind]
+        async with client, client.lock(name, ttl=3600) as lock, client.lock(name + "s", limit=2, ttl=3600):
+            await report(client.lock(name, wait=0).acquire)
+            await report(client.election(name, "value", wait=0).campaign)
+            await report(lambda: once(client, name, "today", print, wait=0))
+            async with client.lock(name + "s", limit=2, ttl=3600):
+                await report(client.lock(name + "s", limit=2, wait=0).acquire)
+            async with client.lock(name + "r", shared=True) as reader, client.lock(name + "r", shared=True):
+                await report(lambda: reader.upgrade(wait=0))
+            await report(lambda: client.kv_put(name, "", fence=Fence(name, lock.token - 1)))
+    """
+    assert run_program(kind, agent, name, main) == [*["True,True,False"] * 5, "False,True,False"]
