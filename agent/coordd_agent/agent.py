@@ -542,6 +542,7 @@ class Agent:
             dashboard_url=settings.dashboard_url,
             datacenters=self._datacenters,
             list_former_servers=lambda: self._servers.former_members,
+            is_dev=settings.dev,
         )
         return Components(
             about=about,

@@ -52,6 +52,8 @@ class AboutAgent:
     dashboard_url: str
     datacenters: Datacenters
     list_former_servers: Callable[[], tuple[ServerInfo, ...]]
+    is_dev: bool = False
+    """Whether `coordctl dev` runs this agent."""
     event_verdicts: LruCache[bytes, bool] = field(default_factory=lambda: LruCache(MAX_EVENT_VERDICTS))
     """Whether each user event is for this host; see `consul/events/targets.py`."""
     shared_statuses: LruCache[tuple[str, str], SharedStatus] = field(default_factory=lambda: LruCache(_MAX_STATUSES))

@@ -43,6 +43,7 @@ from coordd.messages.query import (
 from coordd.processes.file_access import exists
 from coordd.resolver.hosts import look_up
 from coordd_cli.core.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket, user_file
+lazy from coordd_cli.core.dev_probe import Listener, is_unconfigured, probe
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -72,6 +73,7 @@ class Link:
             import_module("coordd_cli.core.retrying_client")
         self.client = _client(self._resolved, retries_rate_limited=retries_rate_limited)
         self._local: Link | None = None
+        self._awaits_dev = True
         self.filtered = False
         """Whether ACLs filtered any result."""
         self.denial_without_login: DeniedError | None = None
@@ -96,8 +98,13 @@ class Link:
         return HttpAgent(self._resolved.http_address(), self._resolved.read_token(), tls_of(given), given.http_auth, "")
 
     def agent_has_started(self) -> bool:
-        """Return whether the agent's socket accepts connections, or belongs to another user."""
-        return isinstance(_socket_fault(_agent_socket(self._resolved)), PermissionError | None)
+        """Return whether the agent's socket accepts connections or belongs to another user, or
+        `coordctl dev` has started."""
+        if isinstance(_socket_fault(_agent_socket(self._resolved)), PermissionError | None):
+            return True
+        listener = _default_listener(self._resolved) if self._awaits_dev else None
+        self._awaits_dev = listener is Listener.NONE  # another program is not probed again and again
+        return listener is Listener.DEV
 
     def to_group(self, group: GroupInfo) -> Link:
         """Return a connection to the servers of a group. The caller closes it."""
@@ -324,8 +331,8 @@ def _agent_socket(resolved: Resolved) -> Path:
 
 def _reachable(resolved: Resolved, lasting: bool) -> tuple[Resolved, bool]:
     """Return settings that reach the agent or the servers, and whether they are provisional. Fall back
-    to HTTP if the user may not use the agent's default socket. Raises: TransportError if there is no
-    agent, where the client library would retry until its timeout."""
+    to HTTP if the user may not use the agent's default socket, or for `coordctl dev`. Raises:
+    TransportError if there is no agent, where the client library would retry until its timeout."""
     if resolved.direct and not (lasting or resolved.over_http):
         _require_resolved(resolved)
     if resolved.direct or resolved.over_http:
@@ -338,20 +345,36 @@ def _reachable(resolved: Resolved, lasting: bool) -> tuple[Resolved, bool]:
         if not lasting:
             _require_http(other, path)
         return other, False
-    if error is None or lasting:
-        return resolved, error is not None and resolved.settings.agent is None
+    if error is None:
+        return resolved, False
+    if (listener := _default_listener(resolved)) is Listener.DEV:
+        return resolved.with_http(DEFAULT_HTTP), False
+    if lasting:
+        return resolved, resolved.settings.agent is None
     advice = (
         f"is coordd-agent running? --server asks a server instead, and COORD_HTTP={DEFAULT_HTTP} an agent over HTTP"
     )
     if is_denied:
         advice = f"only root and the agent's user may use it; without {source} the agent is asked over HTTP"
+    elif listener is Listener.OTHER:
+        advice = (
+            f"the program at {DEFAULT_HTTP} is not `coordctl dev`, so it was not used. "
+            f"If it is an agent of the cluster that you mean, set COORD_HTTP={DEFAULT_HTTP}; otherwise {advice}"
+        )
     elif resolved.settings.http and source == "COORD_AGENT":  # the container image sets this variable
         advice = f"{resolved.source('http')} is ignored while COORD_AGENT is set: clear COORD_AGENT to use HTTP"
     elif resolved.settings.agent is None and (home := _ignored_home()):
         advice = f"{user_file({'HOME': home})} was not read: set HOME={home}, without XDG_CONFIG_HOME; or {advice}"
+    elif listener is Listener.NONE:
+        advice += ". For development, run `coordctl dev`"
     raise TransportError(
         f"no agent can be reached at {path} ({source}): {error.strerror or error}; {advice}"
     ) from error
+
+
+def _default_listener(resolved: Resolved) -> Listener | None:
+    """Return what listens at the default HTTP address, or None if this host must not use that address."""
+    return probe(DEFAULT_HTTP) if is_unconfigured(resolved, os.environ) else None
 
 
 def _ignored_home() -> str:

@@ -28,15 +28,14 @@ def dns_token_file(directory: Path) -> Path:
     return directory / "dns.token"
 
 
-def dns_note(directory: Path) -> str:
-    """Return the banner's explanation of an empty token file for DNS, or ""."""
+def management_token_file(directory: Path) -> Path:
+    """Return the file with the token for the printed sample commands."""
+    return directory / "management.token"
+
+
+def lacks_dns_token(directory: Path) -> bool:
     file = dns_token_file(directory)
-    if not exists(file) or file.stat().st_size:
-        return ""
-    return (
-        "DNS has no token, so dig gets NXDOMAIN for services that the anonymous token may not read.\n"
-        f"Write a token that may read services and nodes to {file}, and run `coordctl reload`."
-    )
+    return exists(file) and not file.stat().st_size
 
 
 def locked_out(directory: Path) -> ConfigError:
@@ -71,6 +70,8 @@ def begin(directory: Path, servers: list[str], node: str, datacenter: str, manag
         except DeniedError as error:
             raise locked_out(directory) from error
     dns_token_file(directory).touch(0o600)
+    if management and not exists(saved := management_token_file(directory)):
+        write_new(saved, f"{management}\n".encode())
     write_new(file, f"{secret}\n".encode())
 
 

@@ -34,6 +34,7 @@ from coordd.processes.file_access import exists
 from coordd.settings.config import FQDN, NAME, Format, read_toml
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.core.render import Renderer
+from coordd_cli.core.settings import DEFAULT_HTTP
 from coordd_cli.core.signals import handled
 from coordd_cli.dev import access as dev_acl
 from coordd_cli.dev import servers as dev_servers
@@ -76,6 +77,8 @@ class DevOptions:
     """Secret of the caller's own token."""
     servers: int | None = None
     """None: as many as `data_dir` has, or one."""
+    is_host_unconfigured: bool = False
+    """Whether coordctl would look for this cluster by itself (`core/dev_probe.py`)."""
 
 
 @dataclass(frozen=True)
@@ -244,7 +247,7 @@ def _configure_agent(place: _DevCluster, options: DevOptions) -> None:
         dns["token_file"] = str(dns_token_file)
     own: dict[str, Any] = {
         "dns": {"address": f"{host}:{place.agent.dns_port}", **dns},
-        "http": {"address": f"{host}:{place.agent.http_port}", "ui": True},
+        "http": {"address": f"{host}:{place.agent.http_port}", "ui": True, "dev": True},
         "checks": {"scripts": "all" if options.scripts else "off"},
     }
     if place.etcd:
@@ -302,26 +305,52 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
         )
         servers = f"{len(place.servers)} servers" if place.restartable else "A server"
         print(f"{servers} and an agent are running, and {allowed}. In another terminal:\n")
-        variables = agent, dns, place.server.data
-        print("   ", shell_command("export COORD_AGENT={} COORD_DNS_ADDRESS={} COORD_DATA_DIR={}", *variables))
-        if etcd:
-            print("   ", shell_command("export ETCDCTL_ENDPOINTS={}", etcd))
-        print()
-        print("    coordctl kv put hello world")
-        print("   ", shell_command("curl {}", f"{http}/v1/kv/hello?raw"))
-        print("    coordctl services register web --port 8080")
-        lookup = host.strip("[]"), place.agent.dns_port, options.domain
-        print("   ", shell_command("dig @{} -p {} web.service.{}", *lookup), end="\n\n")
-        if note := dev_acl.dns_note(place.folder):
-            print(note, end="\n\n")
+        for commands in filter(None, (_setup_commands(place, options), _sample_commands(place, options))):
+            print(*(f"    {command}" for command in commands), sep="\n", end="\n\n")
         for server in place.restartable:
             print(f"Kill and restart {server.name}:")
             print("   ", dev_servers.kill_command(server))
             print("   ", dev_servers.restart_command(server), end="\n\n")
+        if _is_found_by_probe(place, options):
+            print(shell_command("`coordctl sql` needs --file {}", place.server.data))
+            print(shell_command("Checks of this host's processes or files need --agent {}", place.agent.socket))
         if options.etcd_port is None and not place.etcd:
-            print("etcd's API is off: it needs the package protobuf (pip install protobuf).")
+            print("etcd's API is off: it needs the extra `etcd`, as in coordd[cli,etcd].")
         print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops them.")
     sys.stdout.flush()
+
+
+def _is_found_by_probe(place: _DevCluster, options: DevOptions) -> bool:
+    """Return whether coordctl finds the agent without settings. Only some tokens may look up its DNS port."""
+    return options.is_host_unconfigured and (place.agent.http, place.agent.dns_port) == (DEFAULT_HTTP, DNS_PORT)
+
+
+def _setup_commands(place: _DevCluster, options: DevOptions) -> list[str]:
+    """Return the commands that let another terminal use the cluster. There may be none."""
+    agent, commands = place.agent, []
+    if not _is_found_by_probe(place, options):
+        variables = f"ipc://{agent.socket}", f"{agent.host}:{agent.dns_port}", place.server.data
+        commands.append(shell_command("export COORD_AGENT={} COORD_DNS_ADDRESS={} COORD_DATA_DIR={}", *variables))
+    if place.etcd not in (0, ETCD_PORT) or (place.etcd and commands):
+        commands.append(shell_command("export ETCDCTL_ENDPOINTS={}", f"{agent.host}:{place.etcd}"))
+    if exists(dev_acl.agent_token_file(place.folder)):
+        if not exists(file := dev_acl.management_token_file(place.folder)):
+            commands.append(shell_command("coordctl acl bootstrap --out {}", file))
+        commands.append(shell_command("export COORD_TOKEN_FILE={}", file))
+    return commands
+
+
+def _sample_commands(place: _DevCluster, options: DevOptions) -> list[str]:
+    agent, token = place.agent, dev_acl.management_token_file(place.folder)
+    curl = shell_command("curl {}", f"{agent.http}/v1/kv/hello?raw")
+    if exists(dev_acl.agent_token_file(place.folder)):
+        curl += ' -H "X-Consul-Token: $(cat "$COORD_TOKEN_FILE")"'
+    commands = ["coordctl kv put hello world", curl, "coordctl services register web --port 8080"]
+    if dev_acl.lacks_dns_token(place.folder):
+        reload = shell_command("cp {} {} && coordctl reload", token, dev_acl.dns_token_file(place.folder))
+        commands.append(f"{reload}  # DNS needs a token too")
+    lookup = agent.host.strip("[]"), agent.dns_port, options.domain
+    return [*commands, shell_command("dig @{} -p {} web.service.{}", *lookup)]
 
 
 def _wait_for_signal(place: _DevCluster, verbose: bool) -> None:

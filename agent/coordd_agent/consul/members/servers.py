@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 
+from coordd.client.connections.http_base import DEV_HEADER
 from coordd.errors import BusyError, CoorddError, NoLeaderError, TimedOutError
 from coordd.messages.client import (
     ClusterHealth,
@@ -163,16 +164,21 @@ async def _peers(request: Request) -> Answer[list[str]]:
 
 
 async def _ready(request: Request) -> Answer[str]:
+    reason, headers = _why_not_ready(request), {DEV_HEADER: "1"} if request.agent.is_dev else {}
+    return Answer(reason or "ready", status=503 if reason else 200, headers=headers)
+
+
+def _why_not_ready(request: Request) -> str:
     syncer = request.agent.local.anti_entropy
     if not syncer.is_admitted:
-        return Answer("this agent has not joined the cluster yet; see its log for the reason", status=503)
+        return "this agent has not joined the cluster yet; see its log for the reason"
     # An agent that restarts while the cluster can't decide stays ready: it answers from its cache.
     metrics = request.agent.metrics()
     if metrics.get("cache_expired"):
-        return Answer("this agent's DNS views are older than cache.max_stale_ms", status=503)
+        return "this agent's DNS views are older than cache.max_stale_ms"
     if syncer.was_claimed and metrics.get("etcd_ready") is False:
-        return Answer("the cluster has not enabled the watch history for etcd's API yet", status=503)
-    return Answer("ready")
+        return "the cluster has not enabled the watch history for etcd's API yet"
+    return ""
 
 
 ENDPOINTS = (

@@ -1,5 +1,6 @@
 """`coordctl dev`: run a server and an agent for development, in one terminal."""
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -51,6 +52,7 @@ def dev(
         ),
     ] = None,
 ) -> None:
+    from coordd_cli.core.dev_probe import is_unconfigured
     from coordd_cli.dev.cluster import DevOptions, run
 
     options = DevOptions(
@@ -67,5 +69,6 @@ def dev(
         client_port=client_port,
         token=call.resolved.read_token(),
         servers=servers,
+        is_host_unconfigured=is_unconfigured(call.resolved, os.environ),
     )
     run(call.render, options, verbose)

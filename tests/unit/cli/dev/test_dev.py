@@ -209,4 +209,4 @@ def test_missing_protobuf_disables_the_etcd_api_with_a_note(
     place = dev_cluster._place(short_dir, options)
     assert not place.etcd
     dev_cluster._announce(Renderer("table"), place, options)
-    assert "etcd's API is off: it needs the package protobuf" in capsys.readouterr().out
+    assert "etcd's API is off: it needs the extra `etcd`" in capsys.readouterr().out

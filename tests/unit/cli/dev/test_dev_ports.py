@@ -118,8 +118,8 @@ def test_configuration_of_the_user_is_saved(environment: dict[str, str], short_d
 
 def test_banner_explains_only_an_empty_dns_token(tmp_path: Path) -> None:
     file = dev_access.dns_token_file(tmp_path)
-    assert dev_access.dns_note(tmp_path) == ""
+    assert not dev_access.lacks_dns_token(tmp_path)
     file.touch()
-    assert f"to {file}, and run `coordctl reload`" in dev_access.dns_note(tmp_path)
+    assert dev_access.lacks_dns_token(tmp_path)
     file.write_text("secret")
-    assert dev_access.dns_note(tmp_path) == ""
+    assert not dev_access.lacks_dns_token(tmp_path)
