@@ -15,6 +15,7 @@ from coordd.client.recipes import lock_steps, locks, renewals
 from coordd.client.recipes.locks import Guard, Hold, LockSettings, Phase, new_hold
 from coordd.client.recipes.steps import Steps
 from coordd.errors import (
+    AgentUnreachableError,
     ConflictError,
     CoorddError,
     DeniedError,
@@ -908,6 +909,16 @@ def test_acquire_gives_up_on_permanent_errors_or_at_its_deadline(
         assert attempts.begin().settings.wait == 2
     clock.now += 3
     with pytest.raises(end):
+        attempts.pause_after(error)
+
+
+def test_acquire_waits_for_an_unreachable_agent_until_its_deadline() -> None:
+    clock, error = Clock(), AgentUnreachableError("x")
+    attempts = locks.Attempts(LockSettings("job", wait=0.5), clock)
+    attempts.begin()
+    assert attempts.pause_after(error) == 0.5
+    clock.now += 0.5
+    with pytest.raises(AgentUnreachableError):
         attempts.pause_after(error)
 
 

@@ -7,6 +7,8 @@ from typing import Annotated
 import typer
 
 from coordd_cli.core.call import Call, command
+lazy from coordd_cli.core.dev_probe import is_unconfigured
+lazy from coordd_cli.dev.cluster import DevOptions, run
 
 
 @command
@@ -52,9 +54,6 @@ def dev(
         ),
     ] = None,
 ) -> None:
-    from coordd_cli.core.dev_probe import is_unconfigured
-    from coordd_cli.dev.cluster import DevOptions, run
-
     options = DevOptions(
         http_port,
         dns_port,
