@@ -1,11 +1,14 @@
 """`coordctl dev`: run a server and an agent for development, in one terminal."""
 
+import os
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from coordd_cli.core.call import Call, command
+lazy from coordd_cli.core.dev_probe import is_unconfigured
+lazy from coordd_cli.dev.cluster import DevOptions, run
 
 
 @command
@@ -51,8 +54,6 @@ def dev(
         ),
     ] = None,
 ) -> None:
-    from coordd_cli.dev.cluster import DevOptions, run
-
     options = DevOptions(
         http_port,
         dns_port,
@@ -67,5 +68,6 @@ def dev(
         client_port=client_port,
         token=call.resolved.read_token(),
         servers=servers,
+        is_host_unconfigured=is_unconfigured(call.resolved, os.environ),
     )
     run(call.render, options, verbose)
