@@ -19,7 +19,7 @@ from tests.e2e.clients.programs import with_long_timeouts
 from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
+PAGE = Path(__file__).parents[3] / "docs" / "python.md"
 TTL = 3600.0
 PROGRAM = """
 from coordd.client import *

@@ -21,7 +21,7 @@ from coordd.errors import (
     TimedOutError,
 )
 from coordd.messages.client import Read, ReplyBody, Request, Write
-from coordd.messages.command import KvDeleteTree, KvPut, command_decoder
+from coordd.messages.command import CreateSession, DestroySession, KvDeleteTree, KvPut, command_decoder
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.query import KvGet, KvList, ListLocks
 from tests.support.seeds import seeds
@@ -472,6 +472,24 @@ async def test_deleted_keys_admit_no_more_waiters_than_the_limit(cluster: UnitCl
     await cluster.apply(KvDeleteTree("pool/"))
     await asyncio.sleep(3)
     assert [slot.lost.is_set() for slot in admitted] == [True, True, False, False]
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+async def test_session_that_vanishes_before_its_first_request_is_replaced(
+    cluster: UnitCluster, client: AsyncClient, limit: int
+) -> None:
+    created: list[str] = []
+
+    def on_reply(request: Request, reply: Any) -> Any:
+        if isinstance(command := command_of(request), CreateSession):
+            created.append(command.id)
+            if len(created) == 1:
+                cluster.state.done(DestroySession(command.id))
+        return reply
+
+    cluster.proxy.on_reply = on_reply
+    async with client.lock("pool", limit=limit) as lock:
+        assert lock.session == created[1]
 
 
 async def test_waiter_whose_session_is_destroyed_waits_in_a_new_one(other: AsyncClient) -> None:
