@@ -26,6 +26,9 @@ WORDS = (
     (r"\brun_once_async\b", "run_once"),
     (r"\baclosing\b", "closing"),
     (r"\banext\b", "next"),
+    (r"\baclose\b", "close"),
+    (r"\bhandle_async_request\b", "handle_request"),
+    (r"\bAsyncByteStream\b", "SyncByteStream"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\b_async\b", "_sync"),
 )

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from coordd import client, errors, testing
+from coordd.client import httpx
 from coordd.client.settings import DEFAULT_TIMEOUT_S
 from tests.reference import markdown
 from tests.reference.python_members import MEMBERS
@@ -19,6 +20,7 @@ from tests.reference.python_types import Name, defined_name, resolve, statements
 _CLIENT_ERRORS = [name for name in client.__all__ if hasattr(errors, name)]
 PUBLIC = {
     "coordd.client": client.__all__,
+    "coordd.client.httpx": httpx.__all__,
     "coordd.client.transactions": ["if_key", "if_node", "if_service", "if_check", "put", "delete", "deregister", "get"],
     "coordd.errors": [
         *_CLIENT_ERRORS,

@@ -34,3 +34,12 @@ async def test_named_ports_are_registered(monkeypatch: pytest.MonkeyPatch) -> No
             AsyncService(client, "web", port=70, ports={"a": 80})
         with pytest.raises(InvalidError, match="the port name 'a=b' must have"):
             AsyncService(client, "web", ports={"a=b": 80})
+
+
+@pytest.mark.parametrize("http", ["health", "http://host/health", "/a b", "/a\r\nb", "/a#b", "/\0", True, None])
+async def test_invalid_http_check_is_refused(http: Any) -> None:
+    async with AsyncHttpClient("unused") as client:
+        with pytest.raises(InvalidError, match=r"^invalid http|^http must be a str"):
+            AsyncService(client, "web", port=80, http=http)
+        with pytest.raises(InvalidError, match="http needs a port"):
+            AsyncService(client, "web", http="/health")

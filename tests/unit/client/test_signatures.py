@@ -10,6 +10,7 @@ import pytest
 
 MODULES = [
     "coordd.client",
+    "coordd.client.httpx",
     "coordd.client.request_types",
     "coordd.client.transactions",
     "coordd.errors",

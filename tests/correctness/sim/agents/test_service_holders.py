@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -23,6 +24,8 @@ from coordd.messages.local import (
     UpdateTtlCheck,
 )
 from coordd.messages.query import Health, ServiceHealth
+from coordd_agent.checks import http as http_check
+from coordd_agent.checks.schedule import Outcome
 from coordd_agent.services import persistence, registrations
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -449,3 +452,78 @@ async def test_killed_process_does_not_pass_a_check_that_is_registered_again(app
     await app.host.agent._registrar.change(lambda known: registrations.remove_check(known, CHECK))
     await app.send(RegisterService(WEB, (CheckSpec(id=CHECK, ttl_ms=60_000, status="critical"),)))
     assert await app.status() == "critical"
+
+
+# --- with an HTTP check -----------------------------------------------------------------------------------------------
+
+HEALTH = "http://198.51.100.1:80/health"
+SOON_S = 3.0
+
+
+@pytest.fixture
+def serving(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Return the URLs whose HTTP checks pass."""
+    urls: set[str] = set()
+
+    async def probe(spec: CheckSpec, _: object) -> Outcome:
+        return Outcome("passing" if spec.http in urls else "critical", "")
+
+    monkeypatch.setattr(http_check, "http", probe)
+    return urls
+
+
+async def test_http_check_decides_about_dns_and_never_deregisters(app: Application, serving: set[str]) -> None:
+    serving.add("http://127.0.0.1:80/health")
+    await app.start(http="/health")
+    for _ in range(2):
+        await asyncio.sleep(SOON_S)
+        async with app.unchanged():
+            await asyncio.sleep(200)
+        assert (await app.status(), await app.host.resolve("web.service.coord")) == ("critical", [])
+        serving.add(HEALTH)
+        await asyncio.sleep(SOON_S)
+        assert await app.host.resolve("web.service.coord") == ["198.51.100.1"]
+        serving.remove(HEALTH)
+
+
+@pytest.mark.parametrize("status", ["passing", "critical"])
+async def test_http_check_keeps_its_status_for_new_workers_and_a_restarted_agent(
+    app: Application, serving: set[str], status: str
+) -> None:
+    serving.update([HEALTH] if status == "passing" else [])
+    first = await app.start(http="/health")
+    await asyncio.sleep(SOON_S)
+    async with app.unchanged():
+        await app.start(http="/health")
+        await first.leave()
+        await asyncio.sleep(TTL)
+    await app.start(http="/health", tags=["v2"])
+    assert (await app.status(), await app.tags()) == (status, ("v2",))
+    await app.host.kill()
+    await app.host.start()
+    for _ in range(20):
+        assert await app.status() == status
+        await asyncio.sleep(0.5)
+    serving ^= {HEALTH}
+    await asyncio.sleep(SOON_S)
+    assert await app.status() != status
+
+
+@pytest.mark.parametrize(("address", "host"), [("10.0.0.9",) * 2, ("fd00::9", "[fd00::9]"), ("web.example",) * 2])
+async def test_http_check_uses_the_address_of_the_instance(
+    app: Application, serving: set[str], address: str, host: str
+) -> None:
+    serving.add(f"http://{host}:80/health?full=1")
+    await app.start(http="/health?full=1", address=address)
+    await asyncio.sleep(SOON_S)
+    assert await app.status() == "passing"
+
+
+async def test_http_check_follows_the_address_of_the_node(app: Application, serving: set[str]) -> None:
+    await app.start(http="/health")
+    await app.host.stop()
+    app.host.settings = dataclasses.replace(app.host.settings, address="198.51.100.77")
+    await app.host.start()
+    serving.add("http://198.51.100.77:80/health")
+    await asyncio.sleep(30 + TTL + SOON_S)
+    assert await app.status() == "passing"
