@@ -29,5 +29,6 @@ class Handler(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     name, port = sys.argv[1], int(sys.argv[2])
-    with connect(timeout=60) as client, Service(client, name, port=port, http="/health", ttl=3600):
+    # `services restart` waits for the first renewal, so the TTL can't be much longer.
+    with connect(timeout=60) as client, Service(client, name, port=port, http="/health", ttl=30):
         ThreadingHTTPServer(("127.0.0.1", port), Handler).serve_forever()

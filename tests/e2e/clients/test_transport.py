@@ -121,9 +121,15 @@ def test_denial_differs_from_a_service_without_instances(client: HttpClient) -> 
 
 
 @pytest.mark.parametrize("over_http", [True, False])
-def test_forked_child_has_its_own_connections_and_caches(deployment: Deployment, client: HttpClient, over_http: bool) -> None:
+def test_forked_child_has_its_own_connections_and_caches(
+    deployment: Deployment, client: HttpClient, over_http: bool
+) -> None:
     names = [f"{PREFIX}before-{over_http}", f"{PREFIX}after-{over_http}"]
-    with serve() as port, Service(client, names[0], port=port, ttl=3600), Service(client, names[1], port=port, ttl=3600):
+    with (
+        serve() as port,
+        Service(client, names[0], port=port, ttl=3600),
+        Service(client, names[1], port=port, ttl=3600),
+    ):
         command = [sys.executable, "-c", FORKING, *names]
         subprocess.run(command, env=environment(deployment, over_http=over_http), check=True, timeout=2 * TIMEOUT_S)
 
@@ -189,18 +195,24 @@ class Load:
             for sender in self._senders:
                 if sender.done():
                     sender.result()
-            return all(new[port] > old[port] + 20 for old, new in zip(before, self._counts, strict=True) for port in ports)
+            return all(
+                new[port] > old[port] + 20 for old, new in zip(before, self._counts, strict=True) for port in ports
+            )
 
         wait_for(has_responses, f"responses from {ports}")
 
 
 @pytest.mark.extended
-def test_no_get_fails_through_a_restart_a_kill_and_an_outage_of_the_agent(deployment: Deployment, tmp_path: Path) -> None:
+def test_no_get_fails_through_a_restart_a_kill_and_an_outage_of_the_agent(
+    deployment: Deployment, tmp_path: Path
+) -> None:
     name, ports, settings = f"{PREFIX}stock", list(own_ports(3)), environment(deployment)
     with ExitStack() as stack:
 
         def start(port: int) -> subprocess.Popen[bytes]:
-            process = stack.enter_context(subprocess.Popen([sys.executable, http_instance.__file__, name, str(port)], env=settings))
+            process = stack.enter_context(
+                subprocess.Popen([sys.executable, http_instance.__file__, name, str(port)], env=settings)
+            )
             stack.callback(process.kill)
             return process
 
@@ -211,10 +223,24 @@ def test_no_get_fails_through_a_restart_a_kill_and_an_outage_of_the_agent(deploy
 
         asked, done = tmp_path / "asked", tmp_path / "done"
         command = ["sh", "-c", 'touch "$0"; until [ -e "$1" ]; do sleep 0.1; done', str(asked), str(done)]
-        arguments = ["services", "restart", f"{name}-{ports[0]}", "--drain", "0", "--observe", "0", "--", *command]
+        arguments = [
+            "services",
+            "restart",
+            f"{name}-{ports[0]}",
+            "--drain",
+            "0",
+            "--observe",
+            "0",
+            "--within",
+            "30s",
+            "--",
+            *command,
+        ]
         pool = stack.enter_context(ThreadPoolExecutor())
         stack.callback(done.touch)
-        restart = pool.submit(fork_server.run, "coordctl", arguments, environment(deployment, over_http=False), timeout=2 * TIMEOUT_S)
+        restart = pool.submit(
+            fork_server.run, "coordctl", arguments, environment(deployment, over_http=False), timeout=2 * TIMEOUT_S
+        )
         wait_for(lambda: asked.exists() or restart.done(), "the restart's command")
         instances[0].kill()
         instances[0].wait()

@@ -53,7 +53,9 @@ async def http(cluster: UnitCluster, network: Network) -> AsyncIterator[httpx.As
         yield client
 
 
-async def register(cluster: UnitCluster, *hosts: str, name: str = "stock", status: Any = "passing", **more: Any) -> None:
+async def register(
+    cluster: UnitCluster, *hosts: str, name: str = "stock", status: Any = "passing", **more: Any
+) -> None:
     for host in hosts:
         service = ServiceDefinition(f"{name}-{host}", name, more.get("tags", ()), host, 8000)
         check = CheckDefinition(service.id, "check", status, service.id)
@@ -129,7 +131,9 @@ async def test_other_hosts_are_passed_on_unchanged(http: httpx.AsyncClient, netw
     assert (network.requests, running_caches()) == ([response.request], 0)
 
 
-async def test_redirects_and_cookies_use_the_name(cluster: UnitCluster, http: httpx.AsyncClient, network: Network) -> None:
+async def test_redirects_and_cookies_use_the_name(
+    cluster: UnitCluster, http: httpx.AsyncClient, network: Network
+) -> None:
     await register(cluster, *HOSTS)
     assert (await http.get("http://stock.service.coord/login", follow_redirects=True)).url == URL
     assert network.requests[-1].headers["Cookie"] == "user=1"
@@ -162,7 +166,9 @@ async def test_request_is_repeated_only_where_that_is_safe(
         assert (await http.post(URL, content=chunks())).content == b"body"
 
 
-async def test_failed_instance_is_avoided_for_a_while(cluster: UnitCluster, http: httpx.AsyncClient, network: Network) -> None:
+async def test_failed_instance_is_avoided_for_a_while(
+    cluster: UnitCluster, http: httpx.AsyncClient, network: Network
+) -> None:
     await register(cluster, *HOSTS, "a%b:c")  # no URL can hold the last address
     network.failures[HOSTS[0]] = httpx.ConnectError
     for rounds in (1, 2):
@@ -191,7 +197,9 @@ async def test_outage_fails_only_the_first_request_for_a_service(cluster: UnitCl
     assert ((await patient).status_code, running_caches()) == (200, 2)
 
 
-async def test_denial_is_reported_as_such_until_the_permission_is_granted(cluster: UnitCluster, network: Network) -> None:
+async def test_denial_is_reported_as_such_until_the_permission_is_granted(
+    cluster: UnitCluster, network: Network
+) -> None:
     async def assert_denied() -> None:
         for error in await asyncio.gather(http.get(URL), http.get(URL), return_exceptions=True):
             assert isinstance(error, httpx.ConnectError)
@@ -211,7 +219,9 @@ async def test_denial_is_reported_as_such_until_the_permission_is_granted(cluste
             await http.get(URL)
 
 
-async def test_caches_are_bounded_and_closed(cluster: UnitCluster, network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_caches_are_bounded_and_closed(
+    cluster: UnitCluster, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(service_caches, "MAX_CACHES", 4)
     await register(cluster, *HOSTS)
     http = httpx.AsyncClient(transport=AsyncTransport(cluster.agent_client, transport=network))
