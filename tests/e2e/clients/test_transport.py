@@ -90,6 +90,15 @@ def test_missing_httpx_names_the_extra() -> None:
     assert "ModuleNotFoundError: coordd.client.httpx needs the package httpx: install coordd[httpx]" in result.stderr
 
 
+def test_first_request_without_an_agent_names_the_cause() -> None:
+    with (
+        HttpClient(f"http://127.0.0.1:{own_ports(1)[0]}") as client,
+        httpx.Client(transport=Transport(client), timeout=2) as http,
+        pytest.raises(httpx.ConnectTimeout, match=r"^can't look up stock.service.coord: .*agent"),
+    ):
+        http.get("http://stock.service.coord")
+
+
 def test_tls_connection_is_not_reused_for_another_name(client: HttpClient, tmp_path: Path) -> None:
     certified, other = f"{PREFIX}certified", f"{PREFIX}other"
     authority = issue(tmp_path / "ca.pem", None)
