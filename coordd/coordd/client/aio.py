@@ -32,7 +32,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import ReplyBody, View
-from coordd.messages.query import Query
+from coordd.messages.query import QueryOf, QueryResult
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.security import generate
 
@@ -216,9 +216,9 @@ class AsyncClient(AsyncRequests):
         cancelled request may still take effect."""
         return self._begin().create_task(self.ask(ask))
 
-    async def subscribe(
-        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
-    ) -> AsyncGenerator[View]:
+    async def subscribe[R: QueryResult](
+        self, query: QueryOf[R], *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View[R]]:
         """Yield the query's result, and again after each change. Close the generator
         (`contextlib.aclosing`) to end the subscription.
 
@@ -228,10 +228,10 @@ class AsyncClient(AsyncRequests):
         Raises: RequestError if the server ends the subscription, TransportError if the client was
         closed.
         """
-        token = request_types.subscription_token(query, token, freshness)
+        member, token = request_types.subscription_arguments(query, token, freshness)
         self._begin()
-        views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
-        subscription = self._core.subscribe(query, settings.clock(), token=token, context=views, freshness=freshness)
+        views: asyncio.Queue[View[R] | CoorddError] = asyncio.Queue()
+        subscription = self._core.subscribe(member, settings.clock(), token=token, context=views, freshness=freshness)
         self._run_soon()
         try:
             while True:

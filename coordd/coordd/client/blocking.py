@@ -52,7 +52,7 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.messages.client import View
-from coordd.messages.query import Query
+from coordd.messages.query import QueryOf, QueryResult
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
 
@@ -68,7 +68,7 @@ class _PendingRequest(NamedTuple):
 class Subscribed:
     """A subscription, as returned by `Client.subscribe`."""
 
-    def __init__(self, client: Client, callback: Callable[[View | CoorddError], None]) -> None:
+    def __init__(self, client: Client, callback: Callable[[View | CoorddError], object]) -> None:
         self._client = client
         self.callback = callback
         self.state: Subscription | None = None
@@ -327,8 +327,8 @@ class Client(AnyClient):
         finally:
             del future  # its exception refers to this frame: the cycle would keep the request in memory
 
-    def subscribe(
-        self, query: Query, callback: Callable[[View | CoorddError], None], *, token: str | None = None
+    def subscribe[R: QueryResult](
+        self, query: QueryOf[R], callback: Callable[[View[R] | CoorddError], object], *, token: str | None = None
     ) -> Subscribed:
         """Call `callback` with the query's result, and again after each change. One thread runs the
         callbacks of all subscriptions, so a callback that blocks delays the others, but no cache.
@@ -337,8 +337,9 @@ class Client(AnyClient):
         callback is final: a RequestError if the server cancelled the subscription, or a
         TransportError if the client was closed.
         """
-        token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
-        subscribed = Subscribed(self, callback)
+        member, token = request_types.subscription_arguments(query, token)
+        receive: Callable[[View[Any] | CoorddError], object] = as_function("callback", callback)
+        subscribed = Subscribed(self, receive)
         with self._lock:
             if isinstance(callback, CacheCallback):
                 self._caches_thread = self._caches_thread or _start_thread(self._update_caches, "coordd-caches")
@@ -348,7 +349,7 @@ class Client(AnyClient):
         def begin(now: float) -> None:
             try:
                 subscribed.state = self._core.subscribe(
-                    query, now, token=token, context=subscribed, freshness=subscribed.freshness
+                    member, now, token=token, context=subscribed, freshness=subscribed.freshness
                 )
             except RequestError as error:
                 self._enqueue((subscribed, error))

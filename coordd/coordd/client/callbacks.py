@@ -10,7 +10,7 @@ from coordd.messages.client import View
 _log = logging.getLogger("coordd.client.blocking")  # programs configure this name
 
 
-def show(callback: Callable[[View | CoorddError], None], view: View | CoorddError) -> None:
+def show(callback: Callable[[View | CoorddError], object], view: View | CoorddError) -> None:
     """Call a subscription's callback, and log its exception. Otherwise one faulty callback would
     end all subscriptions."""
     try:

@@ -389,11 +389,11 @@ class ViewStatus(Row, frozen=True):
     reset: bool = False
 
 
-class ReadResult(Wire, frozen=True, tag="rd"):
+class ReadResult[R: QueryResult = QueryResult](Wire, frozen=True, tag="rd"):
     index: Index
     """Index of the last change to what the query covers, at least 1. Use it as `index` of the next
     blocking read."""
-    value: QueryResult
+    value: R
     age_ms: int = 0
     """Upper bound on the staleness of this state; 0 for default and consistent reads."""
     known_leader: bool = True
@@ -402,14 +402,14 @@ class ReadResult(Wire, frozen=True, tag="rd"):
     view: ViewStatus | None = None
 
 
-class View(Wire, frozen=True, tag="vw"):
+class View[R: QueryResult = QueryResult](Wire, frozen=True, tag="vw"):
     """The present result of a subscription. `previous` is the index of the view before, or 0. A
     client whose last view has another index has missed something, and must subscribe again."""
 
     subscription: int
     index: Index
     previous: Index
-    value: QueryResult
+    value: R
     filtered: bool = False
     changed: Index = 0
     """Index of the last change that affects the query."""

@@ -53,14 +53,13 @@ WRONG: dict[str, tuple[object, ...]] = {
     "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),
     "Index": ("5", 1.5, None),
     "Index | Changes | str": (b"5", 1.5),
-    "tuple[str, ...]": ("abc", b"abc", None, 5, [b"a"]),
-    "Sequence[str]": ("abc", None, [5]),
+    "Sequence[str]": ("abc", b"abc", None, 5, [5], [b"a"]),
     "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),
     "Mapping[str, str]": ("abc", None, {"a": 5}),
     "Mapping[str, int]": ("abc", None, {"a": "5"}),
-    "tuple[Step, ...]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),
+    "Sequence[Step]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),
     "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),
-    "Query": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),
+    "QueryOf[R]": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),
     "Callable": ("print", 5, None),
     "Requests": ("http://127.0.0.1:1", None),
     "Lock": ("nightly", 5),
@@ -74,9 +73,9 @@ RIGHT: dict[str, object] = {
     "int": 2,
     "float": 2.0,
     "Sequence[str | WantedLock]": ["a"],
-    "tuple[Step, ...]": (),
+    "Sequence[Step]": (),
     "Command": KvPut("a", b""),
-    "Query": KvGet("a"),
+    "QueryOf[R]": KvGet("a"),
     "Callable": print,
 }
 LABELS = {"purpose", "party"}
@@ -193,6 +192,11 @@ def test_wrong_setting_of_a_client_is_named(kind: Any, tmp_path: Path) -> None:
         arguments = {key: value for key, value in right.items() if key in parameters} | {name: object()}
         with pytest.raises(CoorddError, match=rf"^{name}\b"):
             kind(**arguments)
+
+
+def test_empty_tag_is_refused(client: Any) -> None:
+    with pytest.raises(InvalidError, match="tag must not be empty"):
+        client.instances("web", tag="")
 
 
 def test_error_names_the_field_of_a_message(client: Any) -> None:

@@ -2,10 +2,10 @@
 
 import dataclasses
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, cast, overload
 
 import msgspec
 
@@ -41,7 +41,7 @@ from coordd.client.recipes.elections import Leader
 from coordd.client.recipes.locks import LockSettings, require_lock_delay
 from coordd.client.recipes.pages import Pages, hides_later_changes
 from coordd.client.recipes.steps import Steps
-from coordd.client.recipes.transactions import transact
+from coordd.client.recipes.transactions import Committed, transact
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import DEFAULT_TIMEOUT_S, clock
 from coordd.client.token_rotation import TokenRotation
@@ -50,10 +50,16 @@ from coordd.messages import reasons
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
 from coordd.messages.command import (
     Command,
+    CreateSession,
+    Deregister,
     DestroySession,
     Done,
     Fence,
+    KvDelete,
+    KvDeleteTree,
+    KvPut,
     LockGrant,
+    Register,
     SessionBehavior,
     Step,
     command_decoder,
@@ -70,6 +76,7 @@ from coordd.messages.query import (
     KvPair,
     KvPairs,
     Query,
+    QueryOf,
     QueryResult,
     ServiceHealth,
     Transacted,
@@ -80,6 +87,8 @@ _MAX_PLAIN_LISTS = 16
 _POLL_S = 1.5
 _MIN_WAIT_S = 0.001
 _BuildRead = Callable[..., ClientRequest[ReadResult]]
+_PlainCommand = KvPut | KvDelete | KvDeleteTree | Register | Deregister | CreateSession | DestroySession
+"""The public commands, whose result is always `Done`."""
 _steps: LazyDecoder[tuple[Step, ...]] = LazyDecoder(lambda: tuple[Step, ...])
 
 
@@ -236,7 +245,7 @@ class AsyncRequests(ABC):
 
     async def changes(
         self, prefix: str = "", *, since: Index | Changes | str | None = None, previous: bool = False
-    ) -> AsyncIterator[Changes]:
+    ) -> AsyncGenerator[Changes]:
         """Watch a prefix: yield each change exactly once and in order, starting after the index
         `since`. If it is None, the changes start at the first iteration, not at the call. To miss
         nothing after a list, pass the `index` of `read(KvList(prefix))`. With `previous`, each event
@@ -258,6 +267,22 @@ class AsyncRequests(ABC):
             if changes.events:
                 yield changes
 
+    @overload
+    async def write(
+        self,
+        command: _PlainCommand,
+        *,
+        numbered: bool = True,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> Done: ...
+    @overload
+    async def write(
+        self,
+        command: Command,
+        *,
+        numbered: bool = True,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> Done | LockGrant: ...
     async def write(
         self,
         command: Command,
@@ -265,20 +290,20 @@ class AsyncRequests(ABC):
         numbered: bool = True,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> Done | LockGrant:
-        """Run any command. With `numbered=False` the write is not deduplicated, and raises
-        OutcomeUnknownError if its reply is lost."""
+        """Run any command. The result of a public command is `Done`. With `numbered=False` the write is not
+        deduplicated, and raises OutcomeUnknownError if its reply is lost."""
         require_decodable("command", command, command_decoder)
         return await self.ask(request_types.write(command, numbered=numbered, timeout=timeout))
 
     async def transact(
         self,
-        steps: tuple[Step, ...],
+        steps: Sequence[Step],
         *,
         timeout: float | None = None,  # noqa: ASYNC109
-    ) -> Transacted | Done:
+    ) -> Transacted | Committed:
         """Run all steps, or none of them. If a condition does not hold, the result is false, like its
-        `ok`, and is a `Transacted` whose `errors` name the conditions. A true result is `Done` if the
-        first reply was lost and the servers no longer have the steps' results.
+        `ok`, and its `errors` name the conditions. A true result is `Committed`, without the steps'
+        results, if the first reply was lost and the servers no longer have them.
 
         Raises: as `kv_put` if a step fails for another reason, such as DeniedError for a missing
         permission, ConflictError for a stale fence, and InvalidError for a value that is too large.
@@ -287,20 +312,26 @@ class AsyncRequests(ABC):
         require_decodable("steps", steps, _steps)
         return await self.follow(transact(steps, timeout))
 
-    async def read(
+    async def read[R: QueryResult](
         self,
-        query: Query,
+        query: QueryOf[R],
         *,
         consistency: Consistency = "default",
         max_stale: float = 0.0,
         index: Index = 0,
         wait: float = 0.0,
         timeout: float | None = None,  # noqa: ASYNC109
-    ) -> ReadResult:
+    ) -> ReadResult[R]:
         """Run any query. With `index`, it is a blocking query: wait up to `wait` seconds for the
         result to change after that index. Long lists are paginated, and `timeout` applies to each
         page."""
         request = partial(request_types.read, consistency=consistency, max_stale=max_stale, timeout=timeout)
+        result = await self._read(request_types.as_member(query), consistency, request, index, wait)
+        return cast("ReadResult[R]", result)
+
+    async def _read(
+        self, query: Query, consistency: Consistency, request: _BuildRead, index: Index, wait: float
+    ) -> ReadResult:
         if self._datacenter and self.agent and isinstance(query, PagedAfter09):
             # An agent of 0.9 would forward the request for a page, and pass on the reply as the whole list.
             return await self.ask(request(query, index=index, wait=wait))
@@ -367,7 +398,7 @@ class AsyncRequests(ABC):
         lock_delay: float = 15.0,
         behavior: SessionBehavior = "release",
         name: str = "",
-        checks: tuple[str, ...] = (),
+        checks: Sequence[str] = (),
     ) -> str:
         """Create a session and return its id. A session without a node needs a TTL in seconds, and
         must be renewed. A session on a node is also invalidated when any of `checks` becomes

@@ -28,16 +28,26 @@ _CONDITIONS = frozenset(
 )
 
 
-def transact(steps: tuple[Step, ...], timeout: float | None) -> Steps[Transacted | Done]:
+class Committed(Done, frozen=True):
+    """A transaction took effect, but its steps' results were lost with the first reply."""
+
+    @property
+    def errors(self) -> tuple[StepError, ...]:
+        """Return no errors, as a successful `Transacted` does."""
+        return ()
+
+
+def transact(steps: tuple[Step, ...], timeout: float | None) -> Steps[Transacted | Committed]:
     """Raises: the error of a stale fence, or of the first failed step unless that is a condition."""
     request = request_types.transact(steps, timeout=timeout)
     for _ in range(_ATTEMPTS):
         result: Transacted | Done = yield request
-        if result.ok:
-            return result
         if isinstance(result, Transacted):
-            _raise_unless_condition(result.errors)
+            if result.errors:
+                _raise_unless_condition(result.errors)
             return result
+        if result.ok:
+            return Committed(result.index)
         # The reply to a retry names no cause. Nothing has changed, so it is safe to run the steps again.
     raise NoAnswerError("the transaction had no effect, and the replies with the cause were lost: try again")
 

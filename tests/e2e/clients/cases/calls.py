@@ -31,7 +31,7 @@ async def _is_deleted(t: Trial) -> bool:
 
 async def _register_instances(t: Trial) -> None:
     """Register a node with the passing instance `up` and the critical instance `down`."""
-    services = tuple(ServiceDefinition(name, t.name, port=80) for name in ("up", "down"))
+    services = tuple(ServiceDefinition(name, t.name, tags=("V2",), port=80) for name in ("up", "down"))
     check = CheckDefinition("check", "check", "critical", service_id="down")
     await t.admin.write(Register(t.name, "192.0.2.1", services=services, checks=(check,)))
 
@@ -213,6 +213,8 @@ async def instances_omit_critical_ones(t: Trial) -> None:
     await _register_instances(t)
     instances = await t.read(lambda: t.client.instances(t.name))
     assert [(entry.service.service.id, entry.address, entry.port) for entry in instances] == [("up", "192.0.2.1", 80)]
+    assert await t.read(lambda: t.client.instances(t.name, tag="v2")) == instances
+    assert await t.read(lambda: t.client.instances(t.name, tag="v1")) == ()
 
 
 async def put_sets_and_removes_a_ttl(t: Trial) -> None:

@@ -108,7 +108,8 @@ async def test_step_that_a_failed_condition_guards_does_not_raise(cluster: UnitC
 async def test_committed_transaction_is_not_repeated_for_its_details(cluster: UnitCluster) -> None:
     lose_details(cluster, 1)
     result = await cluster.agent_client.transact((if_key("a", exists=False), put("a", "1")))
-    assert result == Done(result.index)
+    assert isinstance(result, Done)
+    assert (result.ok, result.errors) == (True, ())
 
 
 async def test_failure_whose_cause_stays_unknown_raises(cluster: UnitCluster) -> None:
