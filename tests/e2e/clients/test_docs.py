@@ -1,5 +1,6 @@
 """Runs and type-checks the Python programs in the docs against a real server."""
 
+import re
 import subprocess
 import sys
 import threading
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordd.testing import Cluster
-from tests.e2e.clients.programs import documented_programs, with_long_timeouts
+from tests.e2e.clients.programs import documented_programs, typed_programs, with_long_timeouts, write_typed_programs
 from tests.support.waiting import TIMEOUT_S
 
 NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(")
@@ -17,6 +18,7 @@ FOLLOWS = "client.changes("
 """Marks a program that follows changes until it is killed."""
 CAMPAIGNS = "signal.SIGTERM"
 """Marks a leader-elected worker, which test_recipes.py runs."""
+OVERRIDE = re.compile(r"\b(?:cast|isinstance)\(|# *(?:type|mypy|pyright):")
 PROGRAMS = {
     name: with_long_timeouts(code, ttl=3600)
     for name, code in documented_programs().items()
@@ -25,10 +27,14 @@ PROGRAMS = {
 
 
 def test_documented_programs_type_check(tmp_path: Path) -> None:
-    for name, code in PROGRAMS.items():
-        (tmp_path / f"{name.replace('-', '_')}.py").write_text(code, encoding="utf-8")
+    count = write_typed_programs(tmp_path)
     checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", tmp_path], capture_output=True, text=True)
-    assert f"no issues found in {len(PROGRAMS)} source files" in checked.stdout, checked.stdout
+    assert f"no issues found in {count} source files" in checked.stdout, checked.stdout
+
+
+def test_documented_programs_do_not_override_the_type_checker() -> None:
+    overrides = {name: OVERRIDE.findall(code) for name, code in typed_programs().items()}
+    assert {name: words for name, words in overrides.items() if words} == {}
 
 
 @pytest.mark.parametrize("name", [name for name, code in PROGRAMS.items() if CAMPAIGNS not in code])
