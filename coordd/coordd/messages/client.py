@@ -394,6 +394,7 @@ class ReadResult[R: QueryResult = QueryResult](Wire, frozen=True, tag="rd"):
     """Index of the last change to what the query covers, at least 1. Use it as `index` of the next
     blocking read."""
     value: R
+    """The query's result. Its type depends on the query; see `QueryOf`."""
     age_ms: int = 0
     """Upper bound on the staleness of this state; 0 for default and consistent reads."""
     known_leader: bool = True
@@ -410,6 +411,7 @@ class View[R: QueryResult = QueryResult](Wire, frozen=True, tag="vw"):
     index: Index
     previous: Index
     value: R
+    """The query's result. Its type depends on the query; see `QueryOf`."""
     filtered: bool = False
     changed: Index = 0
     """Index of the last change that affects the query."""
