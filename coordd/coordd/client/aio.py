@@ -32,7 +32,7 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import ReplyBody, View
-from coordd.messages.query import QueryOf, QueryResult
+from coordd.messages.query import OtherQuery, QueryOf, QueryResult
 from coordd.transport.clients import Connection, Context, close_context, open_context
 from coordd.transport.security import generate
 
@@ -216,8 +216,8 @@ class AsyncClient(AsyncRequests):
         cancelled request may still take effect."""
         return self._begin().create_task(self.ask(ask))
 
-    async def subscribe[R: QueryResult](
-        self, query: QueryOf[R], *, token: str | None = None, freshness: Freshness | None = None
+    async def subscribe[R: QueryResult = QueryResult](
+        self, query: QueryOf[R] | OtherQuery, *, token: str | None = None, freshness: Freshness | None = None
     ) -> AsyncGenerator[View[R]]:
         """Yield the query's result, and again after each change. Close the generator
         (`contextlib.aclosing`) to end the subscription.

@@ -10,7 +10,7 @@ from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import View
-from coordd.messages.query import QueryOf, QueryResult
+from coordd.messages.query import OtherQuery, QueryOf, QueryResult
 
 
 class AnySubscribed(Protocol):
@@ -46,8 +46,12 @@ class AnyClient(Requests):
     def start[T](self, ask: ClientRequest[T]) -> Future[T]: ...
 
     @abstractmethod
-    def subscribe[R: QueryResult](
-        self, query: QueryOf[R], callback: Callable[[View[R] | CoorddError], object], *, token: str | None = None
+    def subscribe[R: QueryResult = QueryResult](
+        self,
+        query: QueryOf[R] | OtherQuery,
+        callback: Callable[[View[R] | CoorddError], object],
+        *,
+        token: str | None = None,
     ) -> AnySubscribed:
         """Call `callback` with the query's result, and again after each change, on another thread."""
 

@@ -52,7 +52,7 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.messages.client import View
-from coordd.messages.query import QueryOf, QueryResult
+from coordd.messages.query import OtherQuery, QueryOf, QueryResult
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
 
@@ -327,8 +327,12 @@ class Client(AnyClient):
         finally:
             del future  # its exception refers to this frame: the cycle would keep the request in memory
 
-    def subscribe[R: QueryResult](
-        self, query: QueryOf[R], callback: Callable[[View[R] | CoorddError], object], *, token: str | None = None
+    def subscribe[R: QueryResult = QueryResult](
+        self,
+        query: QueryOf[R] | OtherQuery,
+        callback: Callable[[View[R] | CoorddError], object],
+        *,
+        token: str | None = None,
     ) -> Subscribed:
         """Call `callback` with the query's result, and again after each change. One thread runs the
         callbacks of all subscriptions, so a callback that blocks delays the others, but no cache.

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from coordd.messages.shapes import CommandOfLevel2, QueryOf, RecordShape, Wire
+from coordd.messages.shapes import CommandOfLevel2, RecordShape, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
@@ -34,7 +34,7 @@ class SetAutopilot(CommandOfLevel2, frozen=True, tag="oc"):
     this unchanged, because Consul's clients write back only the settings that they know."""
 
 
-class GetAutopilot(QueryOf, frozen=True, tag="qj"):
+class GetAutopilot(Wire, frozen=True, tag="qj"):
     """Return the settings. Result: AutopilotInfo. Permission: operator:read."""
 
 

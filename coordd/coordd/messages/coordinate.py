@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordd.messages.shapes import CommandOfLevel2, QueryOf, Wire
+from coordd.messages.shapes import CommandOfLevel2, Wire
 
 DIMENSIONS = 8
 MAX_ERROR = 1.5
@@ -45,7 +45,7 @@ class UpdateCoordinates(CommandOfLevel2, frozen=True, tag="co"):
     coordinates: tuple[tuple[str, Coordinate], ...]
 
 
-class ListCoordinates(QueryOf, frozen=True, tag="qd"):
+class ListCoordinates(Wire, frozen=True, tag="qd"):
     """Return the positions of nodes by name, or of one node. Result: Coordinates."""
 
     node: str = ""

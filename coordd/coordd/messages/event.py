@@ -3,7 +3,7 @@
 import uuid
 lazy import hashlib
 
-from coordd.messages.shapes import CommandOfLevel2, QueryOf, Row, Wire
+from coordd.messages.shapes import CommandOfLevel2, Row, Wire
 from coordd.types import Index
 
 
@@ -20,7 +20,7 @@ class FireEvent(CommandOfLevel2, frozen=True, tag="ef"):
     """Only nodes on which that service has a matching tag get the event."""
 
 
-class ListEvents(QueryOf, frozen=True, tag="qv"):
+class ListEvents(Wire, frozen=True, tag="qv"):
     """Return the last events, the oldest first, or only those with this name. Result: Events."""
 
     name: str = ""

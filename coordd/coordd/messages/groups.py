@@ -14,7 +14,7 @@ cluster.
 from typing import Annotated
 
 from coordd.messages.datacenter import ServerElsewhere
-from coordd.messages.shapes import SECRET, CommandOfLevel8, QueryOf, Row, Wire
+from coordd.messages.shapes import SECRET, CommandOfLevel8, Row, Wire
 from coordd.types import Index
 
 
@@ -73,7 +73,7 @@ class BelongTo(CommandOfLevel8, frozen=True, tag="gb"):
     token: Annotated[str, SECRET]
 
 
-class ListGroups(QueryOf, frozen=True, tag="qgl"):
+class ListGroups(Wire, frozen=True, tag="qgl"):
     """Return the groups and the shard map. Result: `Groups`. No permission is needed."""
 
 

@@ -16,7 +16,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from coordd.messages.shapes import CommandOfLevel15, QueryOf, Row, Wire
+from coordd.messages.shapes import CommandOfLevel15, Row, Wire
 from coordd.types import Index
 
 DAY_MS = 86_400_000
@@ -56,7 +56,7 @@ class PurgeVersions(CommandOfLevel15, frozen=True, tag="kvp"):
     key: str
 
 
-class ListVersions(QueryOf, frozen=True, tag="qkv"):
+class ListVersions(Wire, frozen=True, tag="qkv"):
     """List versions, newest first. Result: KeyVersions. A key requires read permission, and a prefix
     lists only readable keys. Keys of a Raft group are refused with `conflict`."""
 
@@ -121,7 +121,7 @@ class KeyVersions(Wire, frozen=True, tag="rkv"):
     """With `index`: whether versions of this change are gone that the query may have returned."""
 
 
-class ListVersionedPrefixes(QueryOf, frozen=True, tag="qkvp"):
+class ListVersionedPrefixes(Wire, frozen=True, tag="qkvp"):
     """List the prefixes with versions that the token may read entirely. Result: VersionedPrefixes."""
 
 

@@ -17,7 +17,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 
 from coordd import limits
-from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel5, QueryOf, RecordShape, Row, Wire
+from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel5, RecordShape, Row, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
@@ -182,7 +182,7 @@ class AcquiredLocks(LockGrant, frozen=True, tag="ls"):
 # --- queries -----------------------------------------------------------------------------------------------------------
 
 
-class ListSessionLocks(QueryOf, frozen=True, tag="qla"):
+class ListSessionLocks(Wire, frozen=True, tag="qla"):
     """Return what one session holds, waits for and has lost. Result: SessionLocks. The result
     changes only with the session's own locks. So a waiting session can watch it, and is woken when
     it gets the lock but not when others do."""
@@ -192,7 +192,7 @@ class ListSessionLocks(QueryOf, frozen=True, tag="qla"):
     """The client can do without the result, so the query yields to other requests at an agent's HTTP limits."""
 
 
-class GetLockGraph(QueryOf, frozen=True, tag="qlg"):
+class GetLockGraph(Wire, frozen=True, tag="qlg"):
     """Return the wait-for graph of sessions. Result: LockGraph."""
 
     prefix: str = ""

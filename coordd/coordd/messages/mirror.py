@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from coordd.messages.shapes import CommandOfLevel7, QueryOf, RecordShape, Row, Wire
+from coordd.messages.shapes import CommandOfLevel7, RecordShape, Row, Wire
 from coordd.types import Index
 
 MAX_TROUBLE = 256
@@ -66,7 +66,7 @@ class CopyPart(RecordShape, frozen=True, tag="rcp"):
     """Whether there is more to be read at once."""
 
 
-class ReadCopy(QueryOf, frozen=True, tag="qcp"):
+class ReadCopy(Wire, frozen=True, tag="qcp"):
     """Return the next batch for a mirror of this prefix. Result: `CopyPart`. Permission:
     key:read for the whole prefix. Errors: `conflict` if this side is not the owner,
     `no-history`."""
@@ -127,7 +127,7 @@ class ForgetAside(CommandOfLevel7, frozen=True, tag="ca"):
     prefix: str
 
 
-class ListCopies(QueryOf, frozen=True, tag="qcl"):
+class ListCopies(Wire, frozen=True, tag="qcl"):
     """List the mirrored prefixes. Result: `Mirrors`."""
 
     prefix: str | None = None
@@ -175,7 +175,7 @@ class Mirrors(Wire, frozen=True, tag="rcl"):
     copies: tuple[MirrorInfo, ...]
 
 
-class ListAside(QueryOf, frozen=True, tag="qca"):
+class ListAside(Wire, frozen=True, tag="qca"):
     """List conflicts: keys that only this side had written, and that mirroring overwrote. Result:
     `Conflicts`."""
 

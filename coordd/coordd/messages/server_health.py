@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import Literal, NamedTuple, TypeAlias
 
 from coordd.messages.autopilot import Autopilot
-from coordd.messages.shapes import CommandOfLevel15, QueryOf, Wire
+from coordd.messages.shapes import CommandOfLevel15, Wire
 from coordd.types import Index, ServerId
 
 CURRENT_S = 5.0
@@ -88,7 +88,7 @@ class SetServerStatus(CommandOfLevel15, frozen=True, tag="nss"):
     status: Status
 
 
-class GetServerStatuses(QueryOf, frozen=True, tag="qss"):
+class GetServerStatuses(Wire, frozen=True, tag="qss"):
     """Return the status of each member. Result: ServerStatuses. Like the server list, it needs no
     permission."""
 

@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, CommandOfLevel12, QueryOf, RecordShape, Row, Wire
+from coordd.messages.shapes import CommandOfLevel7, CommandOfLevel9, CommandOfLevel12, RecordShape, Row, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index, Term
 
@@ -66,7 +66,7 @@ class BringPast(CommandOfLevel9, frozen=True, tag="bp"):
     """The other cluster's retention setting for the watch history."""
 
 
-class ListTimeline(QueryOf, frozen=True, tag="qtl"):
+class ListTimeline(Wire, frozen=True, tag="qtl"):
     """List timeline events, newest first. Result: Timeline. At most one of `service`, `node`,
     `lock` and `key` may be set."""
 

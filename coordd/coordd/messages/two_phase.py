@@ -16,7 +16,7 @@ the root cluster. `PrepareTransaction` and `DecideTransaction` are in `command.p
 is in `query.py`, because they contain steps.
 """
 
-from coordd.messages.shapes import CommandOfLevel12, QueryOf
+from coordd.messages.shapes import CommandOfLevel12, Wire
 from coordd.types import Index
 
 MAX_PAUSE_MS = 60_000
@@ -60,5 +60,5 @@ class ResumeCommits(CommandOfLevel12, frozen=True, tag="xc"):
     id: str
 
 
-class ListIntents(QueryOf, frozen=True, tag="qxi"):
+class ListIntents(Wire, frozen=True, tag="qxi"):
     """Return the transaction ids of a group's write intents. Result: Keys."""

@@ -1,9 +1,9 @@
 """The query for the number of nodes, services and keys in the cluster."""
 
-from coordd.messages.shapes import QueryOf, Wire
+from coordd.messages.shapes import Wire
 
 
-class GetUsage(QueryOf, frozen=True, tag="qw"):
+class GetUsage(Wire, frozen=True, tag="qw"):
     """Return how many nodes, services and keys there are. Result: Usage. Permission: operator:read."""
 
 

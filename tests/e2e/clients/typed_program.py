@@ -29,6 +29,7 @@ from coordd.client import (
     View,
 )
 from coordd.client.transactions import if_key, put
+from coordd.messages.event import ListEvents
 from coordd.messages.query import ListNodes
 
 
@@ -42,6 +43,7 @@ def read(client: AnyClient, query: Query, listing: KvList, keys_only: bool) -> N
     assert_type(client.read(KvList("a/", keys_only=keys_only)).value, KvPairs | Keys)
     assert_type(client.read(listing).value, KvPairs | Keys)
     assert_type(client.read(ListNodes()).value, QueryResult)
+    assert_type(client.read(ListEvents()).value, QueryResult)
     assert_type(client.read(query).value, QueryResult)
     assert_type(client.instances("web", tag="v2"), tuple[HealthEntry, ...])
 

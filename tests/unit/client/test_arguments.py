@@ -59,7 +59,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "Mapping[str, int]": ("abc", None, {"a": "5"}),
     "Sequence[Step]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),
     "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),
-    "QueryOf[R]": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),
+    "QueryOf[R] | OtherQuery": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),
     "Callable": ("print", 5, None),
     "Requests": ("http://127.0.0.1:1", None),
     "Lock": ("nightly", 5),
@@ -75,7 +75,7 @@ RIGHT: dict[str, object] = {
     "Sequence[str | WantedLock]": ["a"],
     "Sequence[Step]": (),
     "Command": KvPut("a", b""),
-    "QueryOf[R]": KvGet("a"),
+    "QueryOf[R] | OtherQuery": KvGet("a"),
     "Callable": print,
 }
 LABELS = {"purpose", "party"}

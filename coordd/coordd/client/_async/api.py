@@ -75,6 +75,7 @@ from coordd.messages.query import (
     KvList,
     KvPair,
     KvPairs,
+    OtherQuery,
     Query,
     QueryOf,
     QueryResult,
@@ -312,9 +313,9 @@ class AsyncRequests(ABC):
         require_decodable("steps", steps, _steps)
         return await self.follow(transact(steps, timeout))
 
-    async def read[R: QueryResult](
+    async def read[R: QueryResult = QueryResult](
         self,
-        query: QueryOf[R],
+        query: QueryOf[R] | OtherQuery,
         *,
         consistency: Consistency = "default",
         max_stale: float = 0.0,
