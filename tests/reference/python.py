@@ -120,7 +120,7 @@ def _definition(name: Name, used: list[Name]) -> Iterator[str]:
     elif isinstance(node, ast.FunctionDef):
         used += _types_of(name.module, node)
         yield f"`{_signature(node, name.name)}`"
-        yield _docstring(node)
+        yield _docstring([*_find_all(name)][-1][0])  # it follows the overloads
     else:
         members = _UNION_MEMBERS.get(name.name)
         used += types_in(name.module, ast.parse(members) if members else node.value)
@@ -144,7 +144,11 @@ def _class_members(name: Name, used: list[Name]) -> Iterator[str]:
 
 def _find(name: Name) -> tuple[Any, ast.stmt | None]:
     """Return the statement that defines a name, and the next statement."""
-    return next(pair for pair in pairwise([*statements(name.module), None]) if defined_name(pair[0]) == name.name)
+    return next(_find_all(name))
+
+
+def _find_all(name: Name) -> Iterator[tuple[Any, ast.stmt | None]]:
+    return (pair for pair in pairwise([*statements(name.module), None]) if defined_name(pair[0]) == name.name)
 
 
 def _types_of(module: str, node: ast.FunctionDef | ast.AnnAssign | ast.Name) -> list[Name]:

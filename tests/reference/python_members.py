@@ -87,6 +87,7 @@ MEMBERS = {
     "StepError": "step code text reason",
     "Subscribed": "ended error close freshness",
     "Tls": "ca_file ca_dir cert_file key_file server_name verify context",
+    "Transport": "__init__",
     "Transacted": "index errors keys nodes services checks ok",
     "View": "subscription index previous value filtered changed reset",
     "WantedLock": "name shared places",

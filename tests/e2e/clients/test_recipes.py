@@ -130,6 +130,19 @@ def test_elected_worker_campaigns_again_and_resigns(coordd_server: Cluster, tmp_
         assert (waiters(), client.leader("scheduler")) == (0, None)
 
 
+def test_periodic_job_runs_in_one_of_its_processes(start: Start, coordd_server: Cluster) -> None:
+    hosts = [start("Periodic job") for _ in range(2)]
+    with coordd_server.client(timeout=TIMEOUT_S) as client:
+
+        def is_recorded() -> bool:
+            turns = client.kv_get("report/.done/turns")
+            return turns is not None and len(json.loads(turns.value)) == sum(len(host.lines) for host in hosts)
+
+        wait_for(is_recorded, "one run for each recorded period")
+        assert client.kv_get("report/last")
+    assert [host.process.poll() for host in hosts] == [None, None]
+
+
 def test_run_once_job_completes_once_although_its_host_dies(start: Start) -> None:
     hosts = [start("Run a job once", ttl=SHORT_TTL) for _ in range(3)]
     wait_for(lambda: any("working" in host.lines for host in hosts), "one working")

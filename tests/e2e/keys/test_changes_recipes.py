@@ -128,7 +128,7 @@ def test_python_recipe_equals_the_keys(
     monkeypatch.setattr(client, "ask", disturbed)
     monkeypatch.setattr("coordd.client.connect", lambda: client)
     with pytest.raises(CaughtUpError):
-        exec(example("python.md", "python", "except CompactedError"), {"print": compare})
+        exec(example("reference/python-clients.md", "python", "except CompactedError"), {"print": compare})
 
 
 @pytest.mark.parametrize("invalidate", [Shop.new_history, Shop.restore])

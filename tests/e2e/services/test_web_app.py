@@ -32,6 +32,26 @@ AS_NOBODY = (
     # Python and the clone may be in root's home. This allows reading them, but not opening a socket.
     *("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"),
 )
+TESTS_OF_THE_APPLICATION = """
+import time
+
+import pytest
+from fastapi.testclient import TestClient
+from web_app import app
+
+from coordd.client import ServiceHealth, connect
+
+
+@pytest.mark.parametrize("greeting", ["good morning", "good evening"])
+def test_shop(coordd, greeting):
+    with connect(timeout=60) as client:
+        assert client.kv_keys() == ()
+        client.kv_put("shop/settings/greeting", greeting)
+        with TestClient(app) as web:
+            assert web.get("/").json() == {"service": "shop", "greeting": greeting}
+            while not (client.kv_get("shop/last-report") and client.read(ServiceHealth("shop")).value.entries):
+                time.sleep(0.05)
+"""
 
 
 def documented_policy(name: str, upstream: str) -> str:
@@ -66,16 +86,17 @@ class App:
         (self.port,) = own_ports(1)
         environment = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
         environment |= {"COORD_HTTP": self.agent.http, "COORD_TOKEN_FILE": str(token), "HOME": "/nonexistent"}
-        environment |= {"SERVICE": name, "UPSTREAM": upstream, "PORT": str(self.port), "PERIOD_S": "2"}
+        environment |= {"SERVICE": name, "UPSTREAM": upstream, "PORT": str(self.port)}
+        token.with_name("web_app.py").write_text(EXAMPLE.read_text().replace('/report", 60,', '/report", 2,'))
         command = [
             *(AS_NOBODY if os.geteuid() == 0 else ()),
             *(sys.executable, "-m", "gunicorn", "web_app:app", "-w", "3", "-k", "uvicorn_worker.UvicornWorker"),
-            *("--bind", f"127.0.0.1:{self.port}", "--timeout", "600", "--worker-tmp-dir", "/tmp"),
+            *("--bind", f"{agent.address}:{self.port}", "--timeout", "600", "--worker-tmp-dir", "/tmp"),
             *options,
         ]
         with self.log.open("w") as log:
             self.master = subprocess.Popen(
-                command, cwd=EXAMPLE.parent, env=environment, stderr=log, start_new_session=True
+                command, cwd=token.parent, env=environment, stderr=log, start_new_session=True
             )
         stack.callback(self.kill)
 
@@ -107,7 +128,7 @@ class App:
 
         def attempt() -> list[httpx.Response]:
             with suppress(httpx.NetworkError, httpx.RemoteProtocolError):
-                return [HTTP.get(f"http://127.0.0.1:{self.port}{path}")]
+                return [HTTP.get(f"http://{self.agent.address}:{self.port}{path}")]
             return []
 
         return wait_for(attempt, f"a response of {self.name}")[0]
@@ -210,46 +231,47 @@ def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster:
 
 @pytest.mark.extended
 @pytest.mark.needs("setpriv")
-@pytest.mark.parametrize("master_registers", [False, True])
-def test_instance_leaves_dns_while_it_still_accepts_requests(
-    manual: ManualCluster, monkeypatch: pytest.MonkeyPatch, master_registers: bool
-) -> None:
+def test_instance_stays_registered_through_a_reload_if_the_master_registers(manual: ManualCluster) -> None:
     config = manual.directory / "gunicorn.conf.py"
-    config.write_text(snippet("reference/services.md", "Reloading gunicorn") if master_registers else "")
-    monkeypatch.setenv("DRAIN_S", "600")
+    config.write_text(snippet("reference/services.md", "Reloading gunicorn"))
     with ExitStack() as stack, manual.client() as client:
-        options = ("--config", str(config), "--graceful-timeout", "600")
-        shop = start_shop(manual, documented_policy("shop", "stock"), stack, *options)
+        shop = start_shop(manual, documented_policy("shop", "stock"), stack, "--config", str(config))
         shop.wait_for_starts(3)
         (instance,) = wait_for(lambda: client.instances("shop"), "the registration")
-        if master_registers:
-            old_workers = psutil.Process(shop.master.pid).children()
-            shop.reload()
-            for worker in old_workers:  # the master handles no signal until they have drained
-                worker.kill()
-            assert [each.service.create_index for each in client.instances("shop")] == [instance.service.create_index]
-        wait_for(lambda: manual.agents[0].resolve("shop"), "the instance in DNS")
+        shop.reload()
+        (reloaded,) = wait_for(lambda: client.instances("shop"), "a passing check")
+        assert reloaded.service.create_index == instance.service.create_index
         shop.master.terminate()
         wait_for(lambda: not manual.agents[0].resolve("shop"), "the instance to leave DNS")
-        assert HTTP.get(f"http://127.0.0.1:{shop.port}/").json()["service"] == "shop"
 
 
 @pytest.mark.extended
 @pytest.mark.needs("setpriv")
-def test_application_refuses_to_start_without_any_one_rule(manual: ManualCluster) -> None:
+def test_lack_of_any_one_rule_is_reported(manual: ManualCluster) -> None:
     policy = documented_policy("shop", "stock")
 
-    def is_decided() -> bool:
-        return shop.master.poll() is not None or "startup complete" in shop.log.read_text()
+    def is_reported() -> bool:
+        with suppress(httpx.TransportError):
+            HTTP.get(f"http://{shop.agent.address}:{shop.port}/upstream")
+        return "from COORD_TOKEN_FILE" in shop.log.read_text()
 
-    accepted = []
     for rule in policy.strip().splitlines():
         with ExitStack() as stack:
             shop = start_shop(manual, policy.replace(rule, ""), stack, "-w", "1")
-            wait_for(is_decided, "the start or its failure")
-            if not shop.master.poll() or "DeniedError" not in shop.log.read_text():
-                accepted.append(rule)
-    assert not accepted, "\n".join(accepted)
+            wait_for(is_reported, f"a denial without {rule}")
+
+
+def test_example_is_short() -> None:
+    assert len(EXAMPLE.read_text().splitlines()) <= 50
+
+
+def test_application_is_tested_with_the_fixture_twice_in_one_process(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text(snippet("python.md", "A test"))
+    (tmp_path / "test_shop.py").write_text(TESTS_OF_THE_APPLICATION)
+    environment = os.environ | {"SERVICE": "shop", "UPSTREAM": "stock", "PORT": "1", "PYTHONPATH": str(EXAMPLE.parent)}
+    command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=5 * TIMEOUT_S)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_program_of_the_readme_runs_over_http(tmp_path: Path) -> None:

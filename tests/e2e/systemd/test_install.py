@@ -94,6 +94,9 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
     def save(program: str) -> None:
         app(f"printf %s {shlex.quote(program)} > app.py")
 
+    # The page's policy is that of its web application, and the other examples need more.
+    more = 'key_prefix "" { policy = "write" } lock_prefix "" { policy = "write" } service "web" { policy = "write" }'
+    create_token = create_token.replace("policy write shop '", f"policy write shop '{more}")
     app(f"umask 077; echo {secret_in(installed['alpha'].shell(create_token))} > app.token")
     wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "the agent to be ready")
     programs = documented_programs()
@@ -101,20 +104,20 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
     assert "agent.sock: permission denied" in app(f"COORD_AGENT=/run/coordd/agent.sock {run}", 1)
 
     for program in programs.values():
-        if "connect" not in program:
-            continue  # an example of `coordd.testing`, which starts its own cluster
+        if "connect" not in program or "import httpx" in program:
+            continue  # an example of `coordd.testing`, which starts its own cluster, or of an extra
         save(with_long_timeouts(program, ttl=600))
         if "sys.argv" in program:  # it needs three processes
             version = "v7" if "version" in program else ""
             start = f"for name in a b c; do {run} {version} $name & started+=($!); done"
             app(start + "; for pid in ${started[@]}; do wait $pid || exit; done")
-        elif "changes(" in program or "SIGTERM" in program:  # it runs until it is stopped
+        elif re.search(r"changes\(|SIGTERM|run_every", program):  # it runs until it is stopped
             app(f": > output; PYTHONUNBUFFERED=1 {run} > output 2>&1 < /dev/null & echo $! > pid")
             # The program may start watching after the first write, and to write the same value again is no change.
             write = "COORD_TOKEN_FILE=~/app.token coordctl kv put orders/1 $RANDOM > /dev/null"
             output = wait_for(lambda: app(f"{write}; cat output").strip(), "the program's output")  # noqa: B023
             app("kill $(cat pid) || { cat app.py output; false; }")
-            assert re.match(r"leading \d|begin \d|(\d+ |\{).*orders/1", output), output
+            assert re.match(r"leading \d|reporting \d|begin \d|(\d+ |\{).*orders/1", output), output
         else:
             app(run)
 
