@@ -17,8 +17,6 @@ WORDS = (
     (r"  # noqa: ASYNC\d+", ""),
     (r"Coroutine\[Any, Any, ([^\[\]]+)\]", r"\1"),
     (r"Awaitable\[(\w+)\]", r"\1"),
-    (r"AsyncGenerator\[(.*)\]:", r"Iterator[\1]:"),
-    (r"\bAsyncGenerator\b", "Iterator"),
     (r"\basync (def|with|for) ", r"\1 "),
     (r"\bawait ", ""),
     (r"\b__a(enter|exit|iter|next)__\b", r"__\1__"),

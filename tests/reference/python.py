@@ -34,7 +34,12 @@ PUBLIC = {
 }
 _SHARED_BASES = ("AnyClient", "Lock")
 """Classes whose members are not repeated in the entries of their subclasses."""
-_SHOWN_AS = {"Requests": "AnyClient", "_LockClient": "AnyClient", "HttpSubscribed": "AnySubscribed"}
+_SHOWN_AS = {
+    "Requests": "AnyClient",
+    "_LockClient": "AnyClient",
+    "HttpSubscribed": "AnySubscribed",
+    "OtherQuery": "Query",
+}
 """Internal types in signatures, and the public type that stands for each."""
 _UNION_MEMBERS = {
     "Command": "KvPut | KvDelete | KvDeleteTree | Register | Deregister",
@@ -168,7 +173,7 @@ def _members(owner: str, base: Name, seen: set[str], used: list[Name]) -> Iterat
     node, _ = _find(base)
     body = [*node.body, *_documented_attributes(node)]
     for statement, following in zip(body, [*body[1:], None], strict=True):
-        if isinstance(statement, ast.FunctionDef):
+        if isinstance(statement, ast.FunctionDef) and "overload" not in map(ast.unparse, statement.decorator_list):
             name, text = statement.name, ast.get_docstring(statement) or ""
             code = _signature(statement, owner if name == "__init__" else name)
         elif isinstance(statement, ast.AnnAssign | ast.Name):

@@ -18,6 +18,7 @@ MEMBERS = {
     "CheckInfo": "node check service_name service_tags create_index modify_index definition later since",
     "Client": "__init__ from_environment connected close subscribe",
     "Cluster": "__init__ start close addresses agents environment client leader agent heal clear",
+    "Committed": "index ok errors",
     "CreateSession": "id node name ttl_ms lock_delay_ms behavior node_checks service_checks ttl",
     "Deregister": "node service_id check_id external",
     "DestroySession": "id",

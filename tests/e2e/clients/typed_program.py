@@ -1,6 +1,7 @@
 """Ordinary calls of the library, which mypy and pyright must accept with these types. It is never run."""
 
-from contextlib import aclosing
+from asyncio import Task
+from contextlib import aclosing, closing
 from typing import assert_type
 
 from coordd.client import (
@@ -81,6 +82,12 @@ def write(client: AnyClient) -> None:
     assert_type(client.write(KvPut("a", b"1", cas=0)), Done)
     checks = ["serfHealth"]
     client.create_session("alpha", checks=checks)
+
+
+def stop(client: AnyClient, task: Task[None]) -> None:
+    client.lock("a", on_lost=task.cancel)
+    with closing(client.changes("a/")) as changes, closing(client.observe("a")) as leaders:
+        print(next(changes), next(leaders))
 
 
 def show_any(view: View | CoorddError) -> None:

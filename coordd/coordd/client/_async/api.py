@@ -488,7 +488,7 @@ class AsyncRequests(ABC):
         wait: float | None = None,
         lock_delay: float = 0.0,
         node: str = "",
-        on_lost: Callable[[], None] | None = None,
+        on_lost: Callable[[], object] | None = None,
         limit: int = 1,
         shared: bool = False,
         purpose: str = "",
@@ -541,7 +541,7 @@ class AsyncRequests(ABC):
         wait: float | None = None,
         lock_delay: float = 0.0,
         node: str = "",
-        on_lost: Callable[[], None] | None = None,
+        on_lost: Callable[[], object] | None = None,
         purpose: str = "",
     ) -> AsyncLock:
         """Return several locks for use in one `with` block. They are granted atomically: all or
@@ -564,7 +564,7 @@ class AsyncRequests(ABC):
         *,
         ttl: float = 15.0,
         wait: float | None = None,
-        on_lost: Callable[[], None] | None = None,
+        on_lost: Callable[[], object] | None = None,
         purpose: str = "",
     ) -> AsyncElection:
         """Return a candidate. Its `with` block begins when it is elected, and then it proclaims

@@ -46,7 +46,7 @@ Worker: TypeAlias = threading.Thread
 """Work in the background."""
 
 
-def start(work: Callable[[], None], name: str, status: TaskStatus | None = None) -> Worker:
+def start(work: Callable[[], object], name: str, status: TaskStatus | None = None) -> Worker:
     """Start background work. An exception that ends it is logged, and shows in `status`."""
 
     def run() -> None:

@@ -99,6 +99,7 @@ class AgentStub:
     coordinate = ORIGIN
     acl_enabled = False
     is_remote = False
+    is_dev = False
 
     @property
     def default_policy(self) -> str:
