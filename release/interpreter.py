@@ -21,7 +21,7 @@ def for_daemons() -> Path:
         if problem := find_problem(path):
             raise BuildError(
                 f"the daemons can't use {interpreter}: {problem}; use a Python that root has installed for all users,"
-                " such as in /opt or /usr/local (docs/requirements.md)"
+                " such as in /opt or /usr/local (docs/install.md)"
             )
     return interpreter
 

@@ -22,7 +22,7 @@ class BuildError(Exception):
 
 def require(*programs: str) -> None:
     if missing := [program for program in programs if shutil.which(program) is None]:
-        raise BuildError(f"not found on PATH: {', '.join(missing)}; see docs/packages.md")
+        raise BuildError(f"not found on PATH: {', '.join(missing)}; see docs/install.md")
 
 
 def run(*command: str | Path) -> str:

@@ -120,7 +120,7 @@ def check(daemon: Daemon, plan: SetupPlan) -> None:
     if has_systemd() and (_owner(USER) != USER or "LoadState=loaded" not in _properties(daemon.name)):
         raise ConfigError(
             f"the unit {daemon.name} or the user {USER} is missing: install the Debian package, or run the steps of"
-            " `Install with pip` in packages.md"
+            " `Install with pip` in install.md"
         )
     if busy := busy_ports(plan.ports):
         listed = ", ".join(map(str, busy))

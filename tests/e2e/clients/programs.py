@@ -13,7 +13,7 @@ def documented_programs() -> dict[str, str]:
     """Return the manual's programs by page and number, such as "python-1"."""
     return {
         f"{page}-{number}": code
-        for page in ("kv", "locks", "python", "recipes")
+        for page in ("kv", "locks", "python", "recipes", "reference/recipes")
         for number, code in enumerate(PROGRAM.findall((DOCS / f"{page}.md").read_text(encoding="utf-8")), start=1)
     }
 
@@ -21,8 +21,10 @@ def documented_programs() -> dict[str, str]:
 def typed_programs() -> dict[str, str]:
     """Return each Python example of the README and the guides, by a name that is valid for a module."""
     examples = {
-        f"{page.stem.lower().replace('-', '_')}_{number}": textwrap.dedent(code)
-        for page in (DOCS.parent / "README.md", *DOCS.glob("*.md"))
+        f"{page.parent.name * (page.parent.name == 'reference')}{page.stem.lower().replace('-', '_')}_{number}": textwrap.dedent(
+            code
+        )
+        for page in (DOCS.parent / "README.md", *DOCS.glob("*.md"), DOCS / "reference" / "recipes.md")
         for number, code in enumerate(PROGRAM.findall(page.read_text(encoding="utf-8")), start=1)
     }
     return examples | {path.stem: path.read_text(encoding="utf-8") for path in DOCS.glob("examples/*.py")}

@@ -135,7 +135,9 @@ def test_documented_program_calls_a_service(client: Client, agent: AgentProcess)
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": agent.http}
     with HttpClient(agent.http, timeout=TIMEOUT_S) as own, Service(own, "ui", port=agent.http_port, ttl=TTL):
         wait_for(lambda: client.instances("ui"), "the registration")
-        source = with_long_timeouts(program, ttl=3600).replace("web.service.coord/", "ui.service.coord/v1/status/leader")
+        source = with_long_timeouts(program, ttl=3600).replace(
+            "web.service.coord/", "ui.service.coord/v1/status/leader"
+        )
         assert subprocess.check_output([sys.executable, "-c", source], env=environment, text=True) == "200\n"
 
 

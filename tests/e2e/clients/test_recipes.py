@@ -18,7 +18,7 @@ from coordd.testing import Cluster
 from tests.e2e.clients.programs import PROGRAM, with_long_timeouts
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
+PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("recipes.md", "reference/recipes.md")]
 SHORT_TTL = 12
 """The TTL in tests that wait for the session of a killed or paused process to expire."""
 
@@ -39,7 +39,8 @@ class RecipeProcess:
         ttl: int = 3600,
         hangs_after: str = "",
     ) -> None:
-        section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
+        recipes = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+        section = recipes.partition(f"\n## {heading}")[2].partition("\n## ")[0]
         program = with_long_timeouts(PROGRAM.findall(section)[number], ttl=ttl)
         program = re.sub(r"time\.sleep\(1\)(?=  #)", "input()", program)
         if hangs_after:

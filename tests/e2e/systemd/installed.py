@@ -1,4 +1,4 @@
-"""Containers on which coordd's programs and units are installed with pip, as docs/packages.md says."""
+"""Containers on which coordd's programs and units are installed with pip, as docs/install.md says."""
 
 import shutil
 import subprocess
@@ -22,7 +22,7 @@ PREPARE, SWITCH, SWITCH_BACK, CLEAN_UP = blocks_after("upgrade.md", "Upgrade an 
 
 
 def _commands() -> list[str]:
-    return first_block("packages.md", "Install with pip").splitlines()
+    return first_block("install.md", "Install with pip").splitlines()
 
 
 @contextmanager
