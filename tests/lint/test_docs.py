@@ -181,7 +181,8 @@ def test_pages_that_messages_alerts_and_units_name_exist(release: str) -> None:
     if not is_in_history():
         pytest.skip("this is no full clone")
     revision = [RELEASES[release]] if release else []
-    command = ["git", "grep", "-hI", "-B1", r"\.md\b", *revision, "--", *PRODUCT, ":!*.md"]
+    not_running = (":!cli", ":!release", ":!*/messages/levels.py") if release else ()
+    command = ["git", "grep", "-hI", "-B1", r"\.md\b", *revision, "--", *PRODUCT, ":!*.md", *not_running]
     text = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     named = {
         (match["page"], match["anchor"] or anchor_of(match["heading"] or "")) for match in REFERENCE.finditer(text)
