@@ -1,4 +1,4 @@
-"""Regenerates the screenshots of docs/web-ui.md from a sample cluster: `make screenshots`."""
+"""Regenerates the screenshots of the README and docs/web-ui.md from a sample cluster: `make screenshots`."""
 
 import tempfile
 import time
@@ -14,9 +14,9 @@ VIEWS = {
     "servers": "servers",
     "services": "services",
     "node": "nodes/dev",
-    "key": "keys/config/web/limits",
     "happened": "timeline",
 }
+HEALTHY_VIEWS = {"key": "keys/config/web/limits"}
 WIDTH, HEIGHT = 1280, 640
 WRITING_S = 60
 DRAWN_S = 2
@@ -39,23 +39,33 @@ def fill(cluster: DevCluster) -> None:
     cluster.coordctl("checks", "fail", "service:billing", "--note", "connection refused by 10.0.0.7:5432")
     # No text names a time of day, because the UI shows the real time beside it.
     cluster.coordctl("services", "maintenance", "on", "search", "--reason", "Moving to new disks")
-    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
-        client.write(EnableVersions("config/"))
-        for connections in (200, 500, 1000):
-            client.kv_put("config/web/limits", f"connections = {connections}\ntimeout = 5s\n")
+
+
+def fill_keys(client: Client) -> None:
+    client.write(EnableVersions("config/"))
+    for connections in (200, 500, 1000):
+        client.kv_put("config/web/limits", f"connections = {connections}\ntimeout = 5s\n")
 
 
 def main() -> None:
     DIRECTORY.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as directory, dev(Path(directory)) as cluster, browser() as driver:
+
+        def save(views: dict[str, str]) -> None:
+            for name, view in views.items():
+                driver.get("about:blank")
+                driver.get(f"{cluster.page}#/{view}")
+                time.sleep(DRAWN_S)
+                driver.save_screenshot(str(DIRECTORY / f"{name}.png"))
+
+        resize(driver, WIDTH, HEIGHT, phone=False)
+        with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
+            fill_keys(client)
+        cluster.coordctl("backup", "save", f"{directory}/first.backup")
+        save(HEALTHY_VIEWS)
         fill(cluster)
         _write(cluster.agent)
-        resize(driver, WIDTH, HEIGHT, phone=False)
-        for name, view in VIEWS.items():
-            driver.get("about:blank")
-            driver.get(f"{cluster.page}#/{view}")
-            time.sleep(DRAWN_S)
-            driver.save_screenshot(str(DIRECTORY / f"{name}.png"))
+        save(VIEWS)
 
 
 def _write(agent: str) -> None:

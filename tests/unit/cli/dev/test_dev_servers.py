@@ -66,7 +66,7 @@ def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
         return words(done.stdout.decode())
 
     expected = words(shown)
-    if command.startswith(("coordctl sql", "coordctl members")):  # they show one server's view, which may lag
+    if command.startswith("coordctl members"):  # it shows one server's view, which may lag
         wait_for(lambda: output() == expected, command)
     else:
         assert output() == expected, command
@@ -75,16 +75,16 @@ def assert_prints(command: str, shown: str, shell: dict[str, str]) -> None:
 @pytest.mark.processes
 def test_examples_of_the_readme_print_what_it_shows(environment: dict[str, str], short_dir: Path) -> None:
     jobs = [job for job in readme_examples("The main jobs") if re.match("coordctl (kv|lock|members|operator)", job[0])]
-    reasons = readme_examples("Fencing, undo and SQL")
-    assert jobs
-    assert any("$COORD_LOCK_TOKEN" in command for command, _ in reasons)
+    assert any("$COORD_LOCK_TOKEN" in command for command, _ in jobs)
     path = {"PATH": f"{Path(sys.executable).parent}:{environment['PATH']}"}
     with running(environment, "--servers", "3", "--data-dir", str(short_dir), *dev_ports()) as process:
         shell = environment | path | exported(read_instructions(process))
-        for _ in range(2):  # the second time, s1 already leads
-            assert coordctl("operator", "raft", "transfer-leader", "s1", environment=shell).returncode == 0
-        for command, shown in (*jobs, *reasons):
+        for command, shown in jobs:
             assert_prints(command, shown, shell)
+        for leader in ("s2", "s3"):  # the examples for members work whichever server leads
+            assert coordctl("operator", "raft", "transfer-leader", leader, environment=shell).returncode == 0
+            for command, shown in jobs[-2:]:
+                assert_prints(command, shown, shell)
 
 
 @pytest.mark.extended
