@@ -79,18 +79,35 @@ async def wait(event: Event, seconds: float) -> None:
 
 
 async def cancel_on[T](event: Event, work: Callable[[], Awaitable[T]]) -> T:
-    """Run `work` in the caller's task. If `event` is set meanwhile, cancel it and raise TimeoutError."""
+    """Run `work` in a task of its own. If `event` is set meanwhile, cancel it and raise TimeoutError.
+
+    This raises CancelledError if and only if the caller was cancelled, whatever the work makes of that.
+    """
 
     async def expire() -> None:
         await event.wait()
         scope.reschedule(0.0)
 
-    async with asyncio.timeout(None) as scope:
-        watcher = start(expire, "coordd-cancel")
-        try:
-            return await work()
-        finally:
-            watcher.cancel()
+    caller = current_worker()
+    earlier = caller.cancelling()
+    try:
+        async with asyncio.timeout(None) as scope:
+            watcher = start(expire, "coordd-cancel")
+            try:
+                result = await asyncio.ensure_future(work())
+            finally:
+                watcher.cancel()
+    except asyncio.CancelledError as error:
+        if caller.cancelling() > earlier:
+            raise
+        raise RuntimeError("the work raised CancelledError, but its caller was not cancelled") from error
+    except Exception as error:
+        if caller.cancelling() <= earlier:
+            raise
+        TaskStatus("cleaning up after a cancelled call").report(error)
+    if caller.cancelling() > earlier:
+        raise asyncio.CancelledError
+    return result
 
 
 def notify(callback: Callable[[], object], name: str) -> None:

@@ -3,7 +3,9 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -255,6 +257,51 @@ def test_run_ids_of_run_once_never_hold_a_period_back() -> None:
 async def test_invalid_period_is_refused_at_the_call(other: AsyncClient, seconds: Any) -> None:
     with pytest.raises(InvalidError, match=r"seconds|period"):
         run_every(other, "report", seconds, print)
+
+
+# --- cancellation ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("error", [None, OSError("no rollback"), NoLeaderError("no rollback")], ids=repr)
+@pytest.mark.parametrize("run", [run_as_leader, partial(run_every, seconds=PERIOD_S)], ids=["leader", "every"])
+async def test_cancelled_loop_ends_whatever_its_work_makes_of_that(
+    cluster: UnitCluster, other: AsyncClient, run: Any, error: Exception | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    begun: list[int] = []
+
+    async def work(lock: AsyncLock) -> None:
+        begun.append(lock.token)
+        if len(begun) == 1:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            if error:
+                raise error
+
+    loop = cluster.spawn(run(other, "report", work=work))
+    await eventually(lambda: begun)
+    loop.cancel()
+    await asyncio.sleep(2 * PERIOD_S)
+    assert (loop.cancelled(), len(begun), await recorded(other)) == (True, 1, [])
+    assert ("no rollback" in caplog.text) == bool(error)
+
+
+@pytest.mark.parametrize("cancelled", ["its own task", "another task"])
+async def test_cancellation_from_within_the_work_fails_only_that_run(
+    cluster: UnitCluster, other: AsyncClient, cancelled: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, begun = await start_of_period(cluster), []
+
+    async def report(lock: AsyncLock) -> None:
+        begun.append(lock.token)
+        if len(begun) == 1:
+            helper = asyncio.create_task(asyncio.Event().wait())
+            (helper if cancelled == "another task" else asyncio.current_task()).cancel()
+            await helper
+
+    cluster.spawn(run_every(other, "report", PERIOD_S, report))
+    await asyncio.sleep(1.5 * PERIOD_S)
+    assert await recorded(other) == [first + PERIOD_S]
+    assert "of 'report' failed" in caplog.text
 
 
 # --- work that is returned instead of done ---------------------------------------------------------------------------
