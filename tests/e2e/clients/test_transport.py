@@ -1,6 +1,8 @@
 """The transport for httpx and the HTTP check of `Service`, with real processes and a restricted token."""
 
 import asyncio
+import select
+import socket
 import ssl
 import subprocess
 import sys
@@ -8,8 +10,8 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from http.server import ThreadingHTTPServer
+from contextlib import ExitStack, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import httpx
@@ -73,9 +75,27 @@ def environment(deployment: Deployment, *, over_http: bool = True) -> dict[str, 
     return clean_environment(deployment.cluster.directory) | address | {"COORD_TOKEN_FILE": str(deployment.token_file)}
 
 
+class Tunnel(BaseHTTPRequestHandler):
+    """An HTTP proxy for CONNECT."""
+
+    def do_CONNECT(self) -> None:
+        with socket.create_connection(("127.0.0.1", int(self.path.removeprefix("127.0.0.1:")))) as upstream:
+            self.send_response(200)
+            self.end_headers()
+            peers = {upstream: self.connection, self.connection: upstream}
+            with suppress(OSError):
+                while data := (source := select.select(list(peers), [], [])[0][0]).recv(65536):
+                    peers[source].sendall(data)
+
+
 @contextmanager
-def serve(host: str = "127.0.0.1", port: int = 0, tls: ssl.SSLContext | None = None) -> Iterator[int]:
-    with ThreadingHTTPServer((host, port), http_instance.Handler) as server:
+def serve(
+    host: str = "127.0.0.1",
+    port: int = 0,
+    tls: ssl.SSLContext | None = None,
+    handler: type[BaseHTTPRequestHandler] = http_instance.Handler,
+) -> Iterator[int]:
+    with ThreadingHTTPServer((host, port), handler) as server:
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.02,)).start()
@@ -99,21 +119,26 @@ def test_first_request_without_an_agent_names_the_cause() -> None:
         http.get("http://stock.service.coord")
 
 
-def test_tls_connection_is_not_reused_for_another_name(client: HttpClient, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_tls_verifies_the_name_even_on_an_open_connection(client: HttpClient, tmp_path: Path, has_proxy: bool) -> None:
     certified, other = f"{PREFIX}certified", f"{PREFIX}other"
     authority = issue(tmp_path / "ca.pem", None)
     certificate = issue(tmp_path / "server.pem", authority, f"{certified}.service.coord")
     server_tls, client_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server_tls.load_cert_chain(certificate, certificate.with_suffix(".key"))
     client_tls.load_verify_locations(authority)
-    transport = Transport(client, transport=httpx.HTTPTransport(verify=client_tls))
     with (
+        serve(handler=Tunnel) as proxy_port,
         serve(tls=server_tls) as port,
         Service(client, certified, port=port, ttl=3600),
         Service(client, other, port=port, ttl=3600),
-        httpx.Client(transport=transport, timeout=TIMEOUT_S) as http,
+        httpx.HTTPTransport(verify=client_tls, proxy=f"http://127.0.0.1:{proxy_port}" if has_proxy else None) as pool,
+        httpx.Client(transport=Transport(client, transport=pool), timeout=TIMEOUT_S) as http,
     ):
-        connection = http.get(f"https://{certified}.service.coord").headers["Client-Port"]
+        events: dict[str, object] = {}
+        response = http.get(f"https://{certified}.service.coord", extensions={"trace": events.__setitem__})
+        connection = response.headers["Client-Port"]
+        assert "http11.send_request_headers.started" in events
         for host in (f"{other}.service.coord", f"127.0.0.1:{port}"):
             with pytest.raises(httpx.ConnectError, match="CERTIFICATE_VERIFY_FAILED"):
                 http.get(f"https://{host}")

@@ -2,8 +2,9 @@
 
 from collections.abc import AsyncIterator, Sequence
 from copy import copy
+from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 import httpx
 
@@ -19,7 +20,7 @@ from coordd.errors import CoorddError, TimedOutError
 from coordd.lru import LruCache
 from coordd.messages.query import HealthEntry
 
-_NOT_CONNECTED = (httpx.ConnectError, httpx.ConnectTimeout)
+_NOT_CONNECTED = (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError)
 _INSTANCE_FAILURES = (
     *_NOT_CONNECTED,
     httpx.ReadError,
@@ -183,4 +184,15 @@ def _addressed(request: httpx.Request, endpoint: Endpoint, body: _AsyncTrackedBo
         raise httpx.ConnectError(f"the instance has an invalid address: {error}", request=request) from error
     addressed.stream = request.stream if body is None else body
     addressed.extensions = {**request.extensions, "sni_hostname": server_name}
+    if request.url.scheme == "https":
+        addressed.extensions["trace"] = partial(_name_tunnel, server_name, request.extensions.get("trace"))
     return addressed
+
+
+async def _name_tunnel(server_name: str, own_trace: Any, event: str, arguments: dict[str, Any]) -> None:
+    """Make TLS verify the name behind an HTTP proxy too. httpcore ignores `sni_hostname` there, and would
+    accept any certificate for the instance's address."""
+    if event == "proxy.start_tls.started":
+        arguments["server_hostname"] = server_name
+    if own_trace is not None:
+        await own_trace(event, arguments)

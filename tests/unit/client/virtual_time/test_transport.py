@@ -17,6 +17,7 @@ from tests.unit.agent.support.cluster import UnitCluster
 
 URL = "http://stock.service.coord/items"
 HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+UNSENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError)
 
 
 class Network(httpx.AsyncBaseTransport):
@@ -30,7 +31,7 @@ class Network(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         self.requests.append(request)
         failure = self.failures.get(request.url.host)
-        body = b"" if failure in (httpx.ConnectError, httpx.ConnectTimeout) else await request.aread()
+        body = b"" if failure in UNSENT else await request.aread()
         if failure:
             raise failure("failed")
         if request.url.path == "/login":
@@ -147,15 +148,14 @@ async def test_request_is_repeated_only_where_that_is_safe(
         yield b"body"
 
     await register(cluster, *(hosts := [*HOSTS, "10.0.0.4"]))
-    unsent = (httpx.ConnectError, httpx.ConnectTimeout)
     unanswered = (httpx.ReadError, httpx.ReadTimeout, httpx.WriteError, httpx.RemoteProtocolError)
     local = (httpx.PoolTimeout, httpx.LocalProtocolError)
     methods = ("GET", "HEAD", "POST", "PUT", "DELETE")
-    for method, failure, streams in itertools.product(methods, unsent + unanswered + local, (False, True)):
+    for method, failure, streams in itertools.product(methods, UNSENT + unanswered + local, (False, True)):
         network.requests, network.failures = [], dict.fromkeys(hosts, failure)
         with pytest.raises(failure, match="failed") as raised:
             await http.request(method, URL, content=chunks() if streams else b"body")
-        is_safe = failure in unsent or (failure in unanswered and method in ("GET", "HEAD") and not streams)
+        is_safe = failure in UNSENT or (failure in unanswered and method in ("GET", "HEAD") and not streams)
         tried = [request.url.host for request in network.requests]
         assert len(tried) == len(set(tried)) == (3 if is_safe else 1), (method, failure, streams)
         assert raised.value.request.url == URL
