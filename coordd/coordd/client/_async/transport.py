@@ -16,7 +16,7 @@ from coordd.client.connections import forks
 from coordd.client.connections.httpx_urls import InstanceUrl
 from coordd.client.recipes.balancing import MAX_ATTEMPTS, Balancer, Endpoint, Names, Selector, may_retry, normalize
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, TimedOutError
+from coordd.errors import CoorddError, NoPathError, TimedOutError
 from coordd.lru import LruCache
 from coordd.messages.query import HealthEntry
 
@@ -125,7 +125,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
     async def _lookup(self, selector: Selector, seconds: float) -> AsyncServiceCache:
         cache = await self._caches.get(selector.service, selector.tag, seconds)
         error = cache.error
-        if error is not None and not error.retryable:
+        if error is not None and not (error.retryable or isinstance(error, NoPathError)):
             is_empty = not self._endpoints(cache, selector, None)
             if is_empty or cache.freshness.age() > _PERMANENT_ERROR_GRACE_S:
                 raise copy(error)  # raising the cache's own error would extend its traceback with each request

@@ -11,9 +11,10 @@ import pytest
 
 from coordd.client._async import service_caches
 from coordd.client.httpx import AsyncTransport
-from coordd.errors import DeniedError, InvalidError
+from coordd.errors import DeniedError, InvalidError, NoPathError
 from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.proxy import query_of
 
 URL = "http://stock.service.coord/items"
 HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
@@ -195,6 +196,16 @@ async def test_outage_fails_only_the_first_request_for_a_service(cluster: UnitCl
         assert isinstance(task.exception(), httpx.ConnectTimeout)
     await cluster.reconnect()
     assert ((await patient).status_code, running_caches()) == (200, 2)
+
+
+async def test_cache_is_used_while_its_datacenter_is_unreachable(cluster: UnitCluster, http: httpx.AsyncClient) -> None:
+    await register(cluster, *HOSTS)
+    await http.get(URL)
+    await cluster.disconnect()
+    cluster.proxy.on_request = lambda request: NoPathError("no path to 'east'") if query_of(request) else None
+    await cluster.reconnect()
+    await asyncio.sleep(60)
+    assert (await http.get(URL)).status_code == 200
 
 
 async def test_denial_is_reported_as_such_until_the_permission_is_granted(
