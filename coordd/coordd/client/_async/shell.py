@@ -105,9 +105,10 @@ async def cancel_on[T](event: Event, work: Callable[[], Awaitable[T]]) -> T:
         if caller.cancelling() <= earlier:
             raise
         TaskStatus("cleaning up after a cancelled call").report(error)
-    if caller.cancelling() > earlier:
-        raise asyncio.CancelledError
-    return result
+    else:
+        if caller.cancelling() <= earlier:
+            return result
+    raise asyncio.CancelledError
 
 
 def notify(callback: Callable[[], object], name: str) -> None:
