@@ -1,6 +1,7 @@
 """Tests that `run_once` and `coordctl lock --once` run each turn once, even for late hosts and across versions."""
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 
 import pytest
 
@@ -74,7 +75,7 @@ class Awaitable:
         yield
 
 
-@pytest.mark.parametrize("work", [coroutine, generator, Awaitable])
+@pytest.mark.parametrize("work", [coroutine, generator, Awaitable, lambda _: Future()])
 def test_job_that_has_not_run_is_not_recorded(client: Client, work: Callable[[object], object]) -> None:
     def decorated(lock: object) -> object:
         return work(lock)
