@@ -20,7 +20,7 @@ def set_up(alpha: Container, h1: Container) -> None:
     h1.shell("useradd --create-home --shell /bin/bash ann")
     try_job = snippet(PAGE, "3. Try the job")
     as_user(h1, try_job, status=4)
-    as_user(h1, snippet(PAGE, "2. Give the token to the user").replace("SECRET OF THE TOKEN", secret))
+    as_user(h1, snippet("access.md", "Save a token for a user").replace("SECRET OF THE TOKEN", secret))
     assert "report/host: version 1," in as_user(h1, try_job)
     path, line = snippet(PAGE, "4. Add the crontab line").replace("0 2 *", "* * *").splitlines()
     as_user(h1, f"printf '%s\\n' {shlex.join([path, line, line])} | crontab -")
