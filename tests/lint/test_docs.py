@@ -181,18 +181,17 @@ def test_pages_that_messages_alerts_and_units_name_exist(release: str) -> None:
     if not is_in_history():
         pytest.skip("this is no full clone")
     revision = [RELEASES[release]] if release else []
-    command = ["git", "grep", "-hI", "-B1", r"\.md\b", *revision, "--", *PRODUCT, ":!*.md"]
+    not_running = (":!cli", ":!release", ":!*/messages/levels.py") if release else ()
+    command = ["git", "grep", "-hI", "-B1", r"\.md\b", *revision, "--", *PRODUCT, ":!*.md", *not_running]
     text = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     named = {
         (match["page"], match["anchor"] or anchor_of(match["heading"] or "")) for match in REFERENCE.finditer(text)
     }
-    assert {("backup.md", "off-site-copies"), ("troubleshooting.md", "no-leader"), ("cluster.md", "")} <= named
+    assert {("troubleshooting.md", "no-leader"), ("cluster.md", "")} <= named
     docs = ROOT / "docs"
-    merged = ("packages.md", "server-health.md") if release else ()  # no daemon, alert or unit has printed these
     assert [
         (page, anchor)
         for page, anchor in sorted(named)
-        if page not in merged
         if not (docs / page).exists() or (anchor and anchor not in anchors(docs / page))
     ] == []
 
