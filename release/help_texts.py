@@ -24,11 +24,11 @@ def help_text(root: Command, words: list[str]) -> str:
 
 
 def walk(context: Context, words: list[str]) -> Iterator[list[str]]:
-    """Yield the words of a command and of each visible subcommand."""
+    """Yield the words of a command and of each subcommand, even a hidden one."""
     yield words
     if isinstance(group := context.command, TyperGroup):
         for name in group.list_commands(context):
-            if (command := group.get_command(context, name)) and not command.hidden:
+            if command := group.get_command(context, name):
                 yield from walk(Context(command, context, info_name=name), [*words, name])
 
 

@@ -28,7 +28,9 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
             "Run a demo cluster of three servers and two agents on this host, and show its features and fault "
             "tolerance.",
         ),
-        "setup": Entry("setup.commands.app", "Set up a production cluster, with one command on each host."),
+        "setup": Entry(
+            "setup.commands.app", "Set up a production cluster, or migrate from Consul, with one command on each host."
+        ),
     },
     "Keys and locks": {
         "kv": Entry("keys.commands.kv.app", "Read and write keys.", more_verbs="keys.commands.sync"),
@@ -45,7 +47,9 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         "session": Entry("locks.commands.sessions.app", "List and destroy sessions."),
     },
     "Services": {
-        "services": Entry("services.commands.services.services", "Register and list services."),
+        "services": Entry(
+            "services.commands.services.services", "Register, list and restart services, or take one out of DNS."
+        ),
         "checks": Entry("services.commands.services.checks", "List health checks, and update TTL checks."),
         "resolve": Entry(
             "services.commands.resolve.resolve",
@@ -66,22 +70,23 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         ),
     },
     "Cluster": {
-        "status": Entry("members.status.status", "Show every problem of servers, nodes, services, agents and backups."),
+        "status": Entry(
+            "members.status.status", "Start here: show every problem of servers, nodes, services, agents and backups."
+        ),
         "members": Entry(
             "members.cluster.members",
-            "List servers and agents with their state, including the servers of Raft groups. Each server is probed "
-            "directly.",
+            "List the servers and agents, with their state and version. Each server is probed directly, including "
+            "those of Raft groups.",
         ),
-        "nodes": Entry("members.cluster.nodes", "List the hosts of the catalog, or remove one."),
+        "nodes": Entry(
+            "members.cluster.nodes", "List the hosts of the catalog, even those without an agent, or remove one."
+        ),
         "timeline": Entry(
             "events.timeline.timeline",
             "Show what has happened to services, nodes, servers and locks, the newest first.",
         ),
         "operator": Entry("members.operator.app", "Manage the servers of the cluster."),
         "backup": Entry("backups.commands.backup", "Back up and restore the cluster's state."),
-        "snapshot": Entry("backups.commands.snapshot", "The same as `backup`, under Consul's names."),
-        "group": Entry("groups.group.app", "Shard keys across Raft groups on the same servers (experimental)."),
-        "datacenter": Entry("datacenters.app", "Join remote datacenters, and show their WAN links (experimental)."),
     },
     "Access": {
         "login": Entry("access.commands.login.login", "Log in with a browser, and save the token for later commands."),
@@ -95,7 +100,9 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         "tls": Entry("access.commands.tls.app", "Create certificates for the agents' HTTPS API."),
     },
     "This host": {
-        "info": Entry("members.cluster.info", "Show the status of the agent, or with --server of a server."),
+        "info": Entry(
+            "members.cluster.info", "Show the metrics and state of this host's agent, or with --server of one server."
+        ),
         "validate": Entry(
             "host.validate.validate",
             "Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid.",
@@ -107,8 +114,8 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         ),
         "maint": Entry(
             "host.agent.maint",
-            "Set or list maintenance mode, which removes this host or one of its services from DNS. Services keep "
-            "running.",
+            "Take this host out of DNS, or with --node drain any host. Services keep running. Without --enable or "
+            "--disable, list what is in maintenance.",
         ),
         "monitor": Entry(
             "host.agent.monitor", "Print the agent's recent log lines, then stream new ones until interrupted."
@@ -127,7 +134,6 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
         ),
     },
     "Other": {
-        "import": Entry("consul.commands.app", "Import settings, services, keys and tokens from Consul."),
         "debug": Entry(
             "host.debug.debug",
             "Write an archive for a bug report: versions, metrics and a summary of recent log entries.",
@@ -142,6 +148,20 @@ GROUPS: Mapping[str, Mapping[str, Entry]] = {
             "Print the version of coordctl. `coordctl members` lists the versions of servers and agents.",
         ),
     },
+    "Experimental": {
+        "group": Entry("groups.group.app", "Shard keys across Raft groups on the same servers. This is experimental."),
+        "datacenter": Entry(
+            "datacenters.app", "Join remote datacenters, and show their WAN links. This is experimental."
+        ),
+    },
 }
 """The commands under the headings of `coordctl --help`, in its order."""
-COMMANDS = {name: entry for entries in GROUPS.values() for name, entry in entries.items()}
+HIDDEN: Mapping[str, Entry] = {
+    "snapshot": Entry("backups.commands.snapshot", "The same as `backup`, under Consul's names."),
+    "import": Entry(
+        "consul.commands.app",
+        "Migrate from Consul by hand. On hosts with systemd, use `setup cluster --from-consul` and `setup import`.",
+    ),
+}
+"""Commands that `coordctl --help` and completion omit, because another command does their usual task."""
+COMMANDS = {name: entry for entries in (*GROUPS.values(), HIDDEN) for name, entry in entries.items()}

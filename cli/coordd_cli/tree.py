@@ -22,7 +22,7 @@ from coordd_cli.core.exits import ExitCode
 from coordd_cli.core.parsing import typer_click
 from coordd_cli.core.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.core.render import Renderer
-from coordd_cli.index import COMMANDS, GROUPS
+from coordd_cli.index import COMMANDS, GROUPS, HIDDEN
 
 type _Builders = Mapping[str, Callable[[], typer_click.Command]]
 
@@ -56,7 +56,7 @@ class CommandTree(Noun):
         names = [
             typer_click.CompletionItem(name, help=TyperCommand(name, help=entry.help).get_short_help_str())
             for name, entry in COMMANDS.items()
-            if name.startswith(incomplete)
+            if name.startswith(incomplete) and name not in HIDDEN
         ]
         return [*names, *typer_click.Command.shell_complete(self, ctx, incomplete)]
 

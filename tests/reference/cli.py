@@ -16,15 +16,16 @@ _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\
 def page() -> str:
     import typer
 
-    from coordd_cli.index import GROUPS
+    from coordd_cli.index import GROUPS, HIDDEN
     from coordd_cli.program import app
 
     root = typer.main.get_command(app)
     assert isinstance(root, TyperGroup)
     context = typer_click.Context(root, info_name="coordctl")
+    topics = {**GROUPS, "Not in `--help`": HIDDEN}
     index = markdown.table(
         ("Topic", "Commands"),
-        ((topic, ", ".join(f"[{name}](#coordctl-{name})" for name in names)) for topic, names in GROUPS.items()),
+        ((topic, ", ".join(f"[{name}](#coordctl-{name})" for name in names)) for topic, names in topics.items()),
     )
     shared = (
         "Every command takes these options. See also the [settings](settings.md#coordctl) and the\n"
@@ -37,8 +38,6 @@ def _subcommands(parent: typer_click.Context) -> Iterator[str]:
     group = parent.command
     for name in group.list_commands(parent) if isinstance(group, TyperGroup) else ():
         command = group.get_command(parent, name)
-        if command.hidden:
-            continue
         context = typer_click.Context(command, parent, info_name=name)
         path = " ".join(_names(context))
         yield f"{'##' if parent.parent is None else '###'} {path}"

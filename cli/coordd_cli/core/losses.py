@@ -93,7 +93,7 @@ def of_offer(call: Call, datacenter: str, rules: str) -> Iterator[None]:
     yield
     for old in policies:
         restore = shell_command(
-            "coordctl acl policy put {} {} --description {}",
+            "coordctl acl policy write {} {} --description {}",
             old.name,
             old.rules,
             [old.description, *connection_options(call)],

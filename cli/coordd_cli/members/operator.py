@@ -68,7 +68,7 @@ Force = Annotated[bool, typer.Option("--force", help="Proceed even if the remain
 @autopilot_app.callback()
 @command
 def autopilot(call: Call) -> None:
-    """Show the health of the servers and Raft groups, what autopilot is about to do, and why it has moved leaders."""
+    """Show which servers autopilot considers healthy, what it is about to do, and why it has moved leaders."""
     health = call.link.request(HealthRequest(), ClusterHealth)
     if call.render.json:
         call.render.record(as_object(health))
@@ -114,8 +114,8 @@ def history(
         int | None, typer.Option(help="Maximum size of the history's keys and values, in MiB.", min=1)
     ] = None,
 ) -> None:
-    """Show or configure the watch history, which `coordctl watch --changes` and etcd's API need. Writes are slightly
-    faster without it."""
+    """Show or configure how long changes are kept for watches. `coordctl watch --changes` and etcd's API need this
+    watch history. Writes are slightly faster without it. For a key's earlier values, see `kv history`."""
     current = call.link.read(GetHistory(), HistoryInfo)
     if switch not in ("", "on", "off"):
         raise UsageError(f"{switch!r} is neither on nor off")
@@ -184,7 +184,7 @@ def _fetch_peers(call: Call) -> tuple[tuple[ServerInfo, ...], dict[str, Info]]:
 @raft.command("list-peers")
 @command
 def list_peers(call: Call) -> None:
-    """List the servers of the cluster as the leader sees them. Exit code 5 if there is no leader."""
+    """List the servers' Raft roles and progress, as the leader sees them. Exit code 5 if there is no leader."""
     from coordd_cli.core.connect import role_of, version_of
 
     servers, answers = _fetch_peers(call)

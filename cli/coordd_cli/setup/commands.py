@@ -179,6 +179,8 @@ def import_(
     """Copy Consul's state, on the host of `setup cluster --from-consul`. First stop all writers and lock holders.
 
     It then waits up to 30 minutes for `setup switch` on Consul's other servers, and compares both sides.
+
+    Without systemd, with several datacenters or from a snapshot file, see `coordctl import consul --help`.
     """
     from coordd_cli.consul.commands import consul_secret
     from coordd_cli.setup.consul_import import import_state

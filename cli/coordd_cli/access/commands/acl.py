@@ -351,7 +351,7 @@ def delete_token(
     call.render.note(warning)
 
 
-@policy.command("put")
+@policy.command("put", hidden=True)
 @command
 def put_policy(
     call: Call,
@@ -360,7 +360,10 @@ def put_policy(
     description: PolicyDescription = None,
     keep_slash: KeepSlash = False,
 ) -> None:
-    """Create a policy or replace its rules, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'."""
+    """Create a policy or replace its rules, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'.
+
+    Prefer `acl policy write`, which also accepts this JSON.
+    """
     from coordd.access.consul_rules import Translated, with_own_sessions
     from coordd_cli.access import policies
 

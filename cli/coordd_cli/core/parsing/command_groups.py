@@ -56,7 +56,8 @@ class Noun(TyperGroup):
     ) -> tuple[str | None, typer_click.Command | None, list[str]]:
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             verbs = self.list_commands(ctx)
-            hint = suggestions.command_for(_words(ctx), args, verbs)
+            visible = [name for names in self.headings(ctx).values() for name in names]
+            hint = suggestions.command_for(_words(ctx), args, visible)
             # click names a verb that is spelt alike. In `services wait web`, the first word is no name to list.
             if not hint and not get_close_matches(args[0], verbs) and not suggestions.has_further_argument(args):
                 hint = self._as_listing(ctx, args[0])
@@ -75,8 +76,12 @@ class Noun(TyperGroup):
         return f"There is no command '{name}'. Use: {line}"
 
     def headings(self, ctx: typer_click.Context) -> Mapping[str, Iterable[str]]:
-        """Return the commands as the help lists them, by their headings."""
-        return {"Commands": self.list_commands(ctx)}
+        """Return the commands as the help lists them, by their headings. A verb's heading is its `rich_help_panel`."""
+        headings: dict[str, list[str]] = {}
+        for name, verb in self.commands.items():
+            if not verb.hidden:
+                headings.setdefault(getattr(verb, "rich_help_panel", None) or "Commands", []).append(name)
+        return headings
 
     def format_commands(self, ctx: typer_click.Context, formatter: typer_click.HelpFormatter) -> None:
         """List the commands with whole sentences. click would cut them to one line."""

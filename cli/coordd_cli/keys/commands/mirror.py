@@ -25,10 +25,12 @@ from coordd_cli.core.documents import text_or_base64
 from coordd_cli.core.render import shortened
 from coordd_cli.keys.commands.kv import app
 
+_HEADING = "Experimental"
+
 Copied = Annotated[str, typer.Argument(help="The key prefix.")]
 
 
-@app.command("follow")
+@app.command("follow", rich_help_panel=_HEADING)
 @command
 def follow(
     call: Call,
@@ -58,7 +60,7 @@ def follow(
     )
 
 
-@app.command("promote")
+@app.command("promote", rich_help_panel=_HEADING)
 @command
 def promote(
     call: Call,
@@ -76,7 +78,7 @@ def promote(
     call.render.done(f"{prefix} is now writable here", prefix=prefix)
 
 
-@app.command("unfollow")
+@app.command("unfollow", rich_help_panel=_HEADING)
 @command
 def unfollow(
     call: Call,
@@ -100,7 +102,7 @@ def unfollow(
     call.render.done(f"{prefix} is no longer mirrored", prefix=prefix)
 
 
-@app.command("mirrors")
+@app.command("mirrors", rich_help_panel=_HEADING)
 @command
 def copies(call: Call) -> None:
     """List the prefixes that are mirrored from another datacenter, or were promoted here."""
@@ -149,7 +151,7 @@ def _shown(at: int) -> str:
     return "never" if age is None else f"{age:.0f} s"
 
 
-@app.command("conflicts")
+@app.command("conflicts", rich_help_panel=_HEADING)
 @command
 def aside(
     call: Call,

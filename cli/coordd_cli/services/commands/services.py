@@ -137,7 +137,7 @@ def maintenance(
         duration_in("s", "Wait up to this long: with on for the catalog, with off for new passing checks.", "--wait"),
     ] = None,
 ) -> None:
-    """Set maintenance mode, which removes a service of this host from DNS while it keeps running.
+    """Take a service of this host out of DNS while it keeps running, or put it back.
 
     Before maintenance ends, the checks run again, so that an instance that is down stays out of DNS. With --wait,
     they must also pass. After a timeout the exit code is 124, and the maintenance stays on.
@@ -265,7 +265,7 @@ def list_checks(
 ) -> None:
     """List checks with their latest results and the time of their last status change.
 
-    Long results are truncated in a table. The time is missing if an earlier version did not record it.
+    Long results are truncated in a table.
 
     With --local, --service is an instance's id, or a service's name if no instance has that id.
     """
