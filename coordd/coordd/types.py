@@ -18,7 +18,7 @@ BOOTSTRAP_TERM: Term = 1
 """The term of the entries on which the initial servers have agreed. It never has a leader."""
 
 ServerId = NewType("ServerId", str)
-"""Server identity, `name#incarnation`. A server whose disk is wiped gets a new one (rule 75)."""
+"""Server identity, `name#incarnation`. A server whose disk is wiped gets a new one."""
 
 
 def make_server_id(name: str, incarnation: str) -> ServerId:

@@ -464,7 +464,7 @@ class ServerInfo(Row, frozen=True):
     client_name: str = ""
     """The client address with a host name, if it was set so."""
     status: str = ""
-    """Its `server_health.Status`, or "" below feature level 15."""
+    """Its health as autopilot sees it, such as `passing`, or "" if that is unknown."""
     join_port: int = 0
     """The number of its join port as the answering server last heard it, or 0."""
     standby: bool = False

@@ -34,8 +34,9 @@ def in_maintenance(check_id: str) -> str | None:
 FieldValue: TypeAlias = str | int | bool | tuple[str, ...] | dict[str, str]
 
 
+# Clients of all versions read `ServiceDefinition` and `CheckDefinition`, so they never get another field.
 class ServiceDefinition(_Record, frozen=True):
-    """One instance of a service. Clients of all versions read this, so it never gets another field."""
+    """One instance of a service."""
 
     id: str
     name: str
@@ -52,7 +53,7 @@ class ServiceDefinition(_Record, frozen=True):
 
 class CheckDefinition(_Record, frozen=True):
     """A check with its present status. Without a `service_id` it is a check of the node, and counts
-    for all services there. Clients of all versions read this, so it never gets another field."""
+    for all services there."""
 
     id: str
     name: str
@@ -67,7 +68,7 @@ class CheckDefinition(_Record, frozen=True):
 
 
 class ServiceDetails(_Record, frozen=True):
-    """More fields of a service, which replies have in `query.ServiceInfo`."""
+    """More fields of a service, which replies have in `ServiceInfo`."""
 
     id: str
     """Id of a service in the same command."""
@@ -79,9 +80,10 @@ class ServiceDetails(_Record, frozen=True):
     """JSON text of an object with `Proxy`, `Connect`, `SocketPath` and `Locality` of Consul's API."""
 
 
+# These are the fields in `coordd.services` that the original structs lack. Adding one needs neither a feature
+# level nor a column.
 class LaterFields(_Record, frozen=True):
-    """Extension fields of a node, service or check: those listed in `coordd.services` that the
-    original structs lack. Adding one needs neither a feature level nor a column."""
+    """Extension fields of a node, service or check, such as `zone`."""
 
     thing: Literal["node", "service", "check"]
     id: str
@@ -91,7 +93,7 @@ class LaterFields(_Record, frozen=True):
 
 
 class CheckDetails(_Record, frozen=True):
-    """More fields of a check, which replies have in `query.CheckInfo`."""
+    """More fields of a check, which replies have in `CheckInfo`."""
 
     id: str
     """Id of a check in the same command."""

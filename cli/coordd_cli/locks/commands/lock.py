@@ -172,7 +172,7 @@ def run(
     wait: _Wait = None,
     limit: Annotated[
         int,
-        typer.Option(min=1, help="Maximum number of holders (a semaphore); all must use the same limit. Default: 1."),
+        typer.Option(min=1, help="Maximum number of holders (a semaphore); all must use the same limit."),
     ] = 1,
     fenced: _Fenced = False,
     shared: Annotated[bool, typer.Option("--shared", help="Acquire the lock in shared mode.")] = False,

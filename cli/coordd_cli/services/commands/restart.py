@@ -66,9 +66,7 @@ def restart(
     command_timeout: Annotated[
         float, duration_in("s", "Fail if the command runs longer, without killing it; 15m by default.")
     ] = 900.0,
-    min_healthy: Annotated[
-        int, typer.Option(min=0, max=_MAX_HEALTHY, help="Other instances that must be in DNS. Default: 1.")
-    ] = 1,
+    min_healthy: Annotated[int, typer.Option(min=0, max=_MAX_HEALTHY, help="Other instances that must be in DNS.")] = 1,
     ignore: Annotated[
         list[str] | None,
         typer.Option(
