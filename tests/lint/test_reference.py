@@ -7,7 +7,8 @@ from importlib import import_module
 import pytest
 
 from coordd.messages.query import KvList
-from tests.reference import python
+from coordd_agent.settings_file import REREAD
+from tests.reference import python, settings
 from tests.reference.pages import DIRECTORY, PAGES
 
 
@@ -28,6 +29,11 @@ def test_python_page_has_the_constructors_that_users_call(name: str) -> None:
     assert f"\n- `{name}(" in PAGES["python"]()
 
 
+def test_settings_page_says_which_files_a_reload_reads_again() -> None:
+    marked = re.findall(r"(?m)^\| `(.*?)`.*reloaded on SIGHUP", settings.page())
+    assert sorted(marked) == sorted(REREAD)
+
+
 def python_page() -> str:
     return (DIRECTORY / "python.md").read_text(encoding="utf-8")
 
@@ -39,7 +45,7 @@ def test_python_page_has_an_entry_for_every_type_that_it_names() -> None:
     entries = re.findall(r"^(?:### |\| `)(\w+)", page, re.MULTILINE)
     twins = re.findall(r"\w+", "".join(re.findall(r"For asyncio: .*", page)))
     standard = {"None", "True", "False", "Path", "PathLike", "Popen", "SSLContext", "Event", "MappingProxyType"}
-    standard.add("UnsetType")  # msgspec's mark of an omitted argument
+    standard |= {"UnsetType", "BaseTransport"}  # of msgspec and httpx
     assert named - {*entries, *twins, *standard, *typing.__all__} == set()
 
 

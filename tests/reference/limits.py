@@ -12,7 +12,8 @@ _INTRODUCTION = """\
 Input that exceeds a limit is refused with an error, and changes nothing. Agents and servers check a
 request's size first, then its token, and only then compile or render what it contains. Most limits are
 fixed. [Quotas](../../SECURITY.md#quotas) divide concurrent requests and memory among callers, and
-[etcd's API](etcd.md#limits) and [Raft groups](groups.md#differences-for-clients) have further limits."""
+[etcd's API](etcd.md#limits) and [Raft groups](groups.md#differences-for-clients) have further limits.
+*Levels* are levels of nesting."""
 _HEADING = re.compile(r"^# --- (.+?) -+$", re.MULTILINE)
 _ROW = re.compile(r"^(\w+) = Limit\(", re.MULTILINE)
 
@@ -32,13 +33,17 @@ def page() -> str:
 
 def _sections() -> Iterator[str]:
     for title, rows in sections().items():
-        columns = {
-            "Input": [row.subject for row in rows.values()],
-            "Maximum": [row.amount for row in rows.values()],
-            "Nesting": [f"{row.depth} levels" if row.depth else "" for row in rows.values()],
-            "Setting": [row.setting and f"`{row.setting}`" for row in rows.values()],
-            "Note": [row.note for row in rows.values()],
-        }
-        filled = {name: cells for name, cells in columns.items() if any(cells)}
+        by_subject: dict[str, list[Limit]] = {}
+        for row in rows.values():
+            by_subject.setdefault(row.subject, []).append(row)
         yield f"## {title}"
-        yield markdown.table(list(filled), zip(*filled.values(), strict=True))
+        yield markdown.table(("Input", "Maximum", "Note"), map(_row, by_subject.values()))
+
+
+def _row(rows: list[Limit]) -> tuple[str, str, str]:
+    """Return one row for all limits of an input. If there are several, a note names the limit that it explains."""
+    amounts = [row.amount for row in rows] + [f"{row.depth} levels" for row in rows if row.depth]
+    notes = [f"{row.amount}: {row.note}" if rows[1:] else row.note for row in rows if row.note]
+    settings = [f"`{row.setting}`" for row in rows if row.setting]
+    notes += [f"Set by {' and '.join(settings)}."] if settings else []
+    return rows[0].subject, "; ".join(amounts), " ".join(notes)

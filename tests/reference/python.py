@@ -58,7 +58,7 @@ Each class with the prefix `Async` has the methods of the class without it, as c
 `async with` and `async for`. The exception is `subscribe`, which takes no callback there and yields each `View`.
 The methods that all clients share are under [AnyClient](#anyclient). Each type in a signature or a field has an
 entry, under the module to import it from. Pass optional fields by keyword, because a class may have internal fields
-between its public ones."""
+between its public ones. In a union, `...` stands for internal types."""
 
 _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
@@ -89,7 +89,21 @@ def page() -> str:
     public = {resolve(module, name) for module, names in PUBLIC.items() for name in names}
     if internal := {name.name for name in used if name not in public} - _SHOWN_AS.keys():
         raise ValueError(f"public members use the internal types {sorted(internal)}: export them from coordd.client")
-    return markdown.page("Python API", [_INTRODUCTION, *parts])
+    return markdown.page("Python API", [_INTRODUCTION, *_without_repetition(parts)])
+
+
+def _without_repetition(parts: list[str]) -> Iterator[str]:
+    """Replace the description of a member by a link if an earlier class has the same member."""
+    owners: dict[str, str] = {}
+    owner = ""
+    for part in parts:
+        owner = part.removeprefix("### ") if part.startswith("### ") else owner
+        items = re.split(r"\n(?=- `)", part) if part.startswith("- `") else []
+        for position, item in enumerate(items):
+            code, _, description = item.partition("\n")
+            if description and (first := owners.setdefault(item, owner)) != owner:
+                items[position] = f"{code}\n  See [{first}](#{first.lower()})."
+        yield "\n".join(items) or part
 
 
 def _module(name: str, names: list[str], used: list[Name]) -> Iterator[str]:
@@ -130,7 +144,7 @@ def _definition(name: Name, used: list[Name]) -> Iterator[str]:
         members = _UNION_MEMBERS.get(name.name)
         used += types_in(name.module, ast.parse(members) if members else node.value)
         yield f"An alias of `{f'{members} | ...' if members else ast.unparse(node.value)}`."
-        yield "The other members of this union are internal." if members else _description(following)
+        yield "" if members else _description(following)
 
 
 def _class_members(name: Name, used: list[Name]) -> Iterator[str]:

@@ -1,73 +1,124 @@
 """The reference of settings."""
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from coordd.server import reload
 from coordd.server.settings import ServerSettings
+from coordd.settings import formats
 from coordd.settings.config import Row, describe
 from coordd_agent import settings_file
 from coordd_agent.settings import AgentSettings
 from coordd_cli.core.settings import CliSettings
 from tests.reference import markdown
 
+type _Groups = dict[str, tuple[Row | None, list[Row]]]
+"""Each table's own row and its settings, by the table's key. The key "" has the top-level settings."""
+
 _PROGRAMS = (
     ("Server", ServerSettings, "`/etc/coordd/server.toml`", "COORDD_"),
     ("Agent", AgentSettings, "`/etc/coordd/agent.toml`", "COORDD_AGENT_"),
     ("coordctl", CliSettings, "`~/.config/coordd/coordctl.toml` or `/etc/coordd/coordctl.toml`", "COORD_"),
 )
-_ON_RELOAD: dict[type, Callable[[str], str]] = {
-    ServerSettings: lambda key: "yes" if reload.is_reloadable(key) else "no",
-    AgentSettings: lambda key: (
-        "yes" if settings_file.is_reloadable(key) else "contents" if key in settings_file.REREAD else "no"
-    ),
+_IS_RELOADABLE: dict[type, Callable[[str], bool]] = {
+    ServerSettings: reload.is_reloadable,
+    AgentSettings: settings_file.is_reloadable,
+    CliSettings: lambda key: False,
 }
+COMMON = (
+    ("Agent", "services_dir", "Define services in files"),
+    ("Agent", "checks.scripts", "Allow script checks"),
+    ("Agent", "containers.socket", "Register containers by their labels"),
+    ("Agent", "dns.more_addresses", "Serve DNS to containers or other hosts"),
+    ("Agent", "dns.recursors", "Resolve other domains too"),
+    ("Agent", "http.more_addresses", "Serve the HTTP API to containers"),
+    ("Agent", "http.tls.address", "Serve HTTPS to other hosts"),
+    ("Agent", "http.hosts", "Reach the agent under another name"),
+    ("Agent", "http.ui", "Enable the web UI"),
+    ("Agent", "etcd.address", "Enable etcd's API"),
+    ("Server", "audit.file", "Write an audit log"),
+    ("Server", "zone", "Spread the voters across failure domains"),
+)
+"""The settings that the guides tell people to add to the files of `coordctl setup`."""
+_FORMATS = {
+    "address": formats.SERVER_ADDRESS,
+    "numeric address": formats.ADDRESS,
+    "name": formats.NAME,
+    "domain": formats.FQDN,
+    "public key": formats.PUBLIC_KEY,
+    "seed": formats.SEED,
+}
+"""The formats that the page explains once, by their names in the column Values."""
+_NOTATION = """\
+A dotted name is a key in a table: `raft.election_ms` is `election_ms` in `[raft]`. `servers[]` is a list of tables,
+`[[servers]]`. [Environment variables](../environment.md#environment-variables) override the files.
+
+SIGHUP, or `coordctl reload` for an agent, applies a change of a *reloadable* setting. Other changes need a restart.
+That includes a new path for a file or directory whose contents are *reloaded on SIGHUP*.
+
+A number is an integer unless its default has a decimal point. Strings have these formats:"""
 
 
 def page() -> str:
-    introduction = (
-        "A dotted name is a key in a table: `raft.election_ms` is `election_ms` in `[raft]`. `servers[]` is a list of tables,\n"
-        "`[[servers]]`. [Environment variables](../environment.md#environment-variables) override the files.\n\n"
-        "*Reload* says whether SIGHUP, or `coordctl reload` for an agent, applies a change. Other changes need a restart.\n"
-        "*contents* means that the file or directory is read again, but another path needs a restart."
-    )
-    return markdown.page("Settings", [introduction, *(part for program in _PROGRAMS for part in _section(*program))])
+    sections = {title: _groups(describe(settings)) for title, settings, _, _ in _PROGRAMS}
+    common = [(purpose, f"[`{key}`](#{_anchor(title, sections[title], key)})", title) for title, key, purpose in COMMON]
+    parts = [
+        "These are the settings that people usually change after `coordctl setup`:",
+        markdown.table(("Purpose", "Setting", "Program"), common),
+        _NOTATION,
+        markdown.table(("Format", "Meaning"), ((f"_{name}_", form.text) for name, form in _FORMATS.items())),
+    ]
+    for title, settings, file, prefix in _PROGRAMS:
+        parts += [f"## {title}", f"File: {file}. Variables begin with `{prefix}`."]
+        parts += _tables(title, sections[title], _IS_RELOADABLE[settings])
+    return markdown.page("Settings", parts)
 
 
-def _section(title: str, settings: type, file: str, prefix: str) -> Iterator[str]:
-    yield f"## {title}"
-    yield f"File: {file}. Variables begin with `{prefix}`."
-    rows = describe(settings)
+def _groups(rows: list[Row]) -> _Groups:
     parents = {_parent(row.key) for row in rows}
     tables = [row for row in rows if row.key in parents and row.setting.form is None]
-    groups: dict[str, list[Row]] = {"": [], **{table.key: [] for table in tables}}
+    groups: _Groups = {"": (None, []), **{table.key: (table, []) for table in tables}}
     for row in rows:
         if row not in tables:
             key = _parent(row.key)
             while key not in groups:  # a table that may also be written as a string stays with its parent
                 key = _parent(key)
-            groups[key].append(row)
-    yield _table(groups[""], _ON_RELOAD.get(settings))
-    for table in tables:
-        is_list = any(row.key.startswith(f"{table.key}[]") for row in rows)
-        yield f"### {title}: `[[{table.key}]]`" if is_list else f"### {title}: `[{table.key}]`"
-        yield markdown.prose(markdown.sentence(table.setting.help))
-        yield _table(groups[table.key], _ON_RELOAD.get(settings))
+            groups[key][1].append(row)
+    return groups
+
+
+def _anchor(title: str, groups: _Groups, key: str) -> str:
+    """Return the anchor of the heading above a setting. Raises: ValueError if there is no such setting."""
+    [table] = [table for table, (_, rows) in groups.items() if any(row.key == key for row in rows)]
+    return f"{title} {table}".strip().lower().replace(".", "").replace(" ", "-")
+
+
+def _tables(title: str, groups: _Groups, is_reloadable: Callable[[str], bool]) -> Iterator[str]:
+    for key, (table, rows) in groups.items():
+        if table:
+            is_list = any(row.key.startswith(f"{key}[]") for row in rows)
+            yield f"### {title}: `[[{key}]]`" if is_list else f"### {title}: `[{key}]`"
+            yield markdown.prose(markdown.sentence(table.setting.help))
+        cells = ((f"`{row.key}`", _default(row), _values(row), _meaning(row, is_reloadable)) for row in rows)
+        yield markdown.table(("Setting", "Default", "Values", "Meaning"), cells)
 
 
 def _parent(key: str) -> str:
     return key.rpartition(".")[0].removesuffix("[]")
 
 
-def _table(rows: list[Row], on_reload: Callable[[str], str] | None) -> str:
-    header = ["Setting", "Default", "Values", *(["Reload"] if on_reload else []), "Meaning"]
-    return markdown.table(header, (_cells(row, on_reload) for row in rows))
+def _values(row: Row) -> str:
+    text = row.setting.allowed(row.kind)
+    for name, form in _FORMATS.items():
+        text = text.replace(form.text, f"_{name}_")
+    text = re.sub(r"a (?:whole )?number from (.*) \((.*)\)", r"\1 \2", text)
+    return re.sub(r"a list of strings, each (_.*_)$", r"a list of \1", text)
 
 
-def _cells(row: Row, on_reload: Callable[[str], str] | None) -> list[str]:
-    reloads = [on_reload(row.key)] if on_reload else []
-    return [f"`{row.key}`", _default(row), row.setting.allowed(row.kind), *reloads, markdown.sentence(row.setting.help)]
+def _meaning(row: Row, is_reloadable: Callable[[str], bool]) -> str:
+    return markdown.sentence(row.setting.help) + " Reloadable." * is_reloadable(row.key)
 
 
 def _default(row: Row) -> str:

@@ -131,7 +131,7 @@ def commands_and_options() -> Checked:
         words = tuple(section.partition("\n")[0].split())
         command, options = " ".join(("coordctl", *words)), _options_of(words)
         yield command, options is not None
-        for option in OPTION.findall(" ".join(re.findall(r"(?m)^\| `(.*?)`", section))):
+        for option in OPTION.findall(" ".join(re.findall(r"(?m)^\| `(.*?)` \|", section)).replace("`", " ")):
             yield f"{command} {option}", options is None or option in options
 
 
