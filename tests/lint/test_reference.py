@@ -34,6 +34,11 @@ def test_settings_page_says_which_files_a_reload_reads_again() -> None:
     assert sorted(marked) == sorted(REREAD)
 
 
+def test_cli_page_lists_hidden_commands() -> None:
+    headings = re.findall(r"(?m)^#+ coordctl (.*)", PAGES["cli"]())
+    assert {"snapshot save", "import consul", "acl policy put"} <= set(headings)
+
+
 def python_page() -> str:
     return (DIRECTORY / "python.md").read_text(encoding="utf-8")
 

@@ -9,7 +9,6 @@ from typer.testing import CliRunner
 from coordd_cli.core.parsing import typer_click
 from coordd_cli.program import app
 from release import help_texts
-from tests.reference import cli as reference
 
 HIDDEN = {"snapshot save": "backup", "import consul": "setup import", "acl policy put": "acl policy write"}
 """A hidden command, and the command that its help recommends."""
@@ -40,14 +39,12 @@ def test_hidden_commands_are_neither_listed_nor_completed(noun: str, hidden: set
     assert sorted(completed(noun)) == sorted(names)
 
 
-def test_hidden_commands_have_a_help_a_man_page_and_a_reference() -> None:
+def test_hidden_commands_have_a_help_and_a_man_page() -> None:
     with_man_page = [" ".join(words) for words in help_texts.walk(typer_click.Context(typer.main.get_command(app)), [])]
-    page = reference.page()
     for command, visible in HIDDEN.items():
         assert output(f"{command} --help").startswith(f"Usage: coordctl {command} ")
         assert f"`{visible}`" in output(f"{command} --help") + output(f"{command.split()[0]} --help")
         assert command in with_man_page
-        assert f"# coordctl {command}\n" in page
 
 
 def test_synonym_suggests_the_visible_command() -> None:
