@@ -315,7 +315,7 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
             print(shell_command("`coordctl sql` needs --file {}", place.server.data))
             print(shell_command("Checks of this host's processes or files need --agent {}", place.agent.socket))
         if options.etcd_port is None and not place.etcd:
-            print("etcd's API is off: it needs the extra `etcd`, as in coordd[cli,etcd].")
+            print("etcd's API is off: it needs the extra `etcd`, as in coordd[etcd].")
         print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops them.")
     sys.stdout.flush()
 
