@@ -1,5 +1,5 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
-.PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb release site
+.PHONY: demo install test test-all test-unprivileged dev check coverage clients format generate lock bench sim screenshots deb record release site
 
 # The resolved interpreter of `python3`. A recipe fails if that is too old.
 PYTHON = python=$$(.ci/python) && "$$python"
@@ -38,6 +38,10 @@ lock:
 # Both write to dist/ (docs/dev/change.md). The Debian package runs on the Python that builds it.
 deb release:
 	$(PYTHON) -m release $@
+
+# Gives the committed source the release's number (docs/dev/change.md).
+record:
+	$(PYTHON) -m release record
 
 # Writes the manual as a static site to dist/site.
 site:

@@ -1,12 +1,14 @@
 """The package's version, and the table of releases and feature levels.
 
-A build from a clone is named like `0.10.0.dev3100+1f0c2b7a`: the next release, the number of commits, and a hash of the
-source. So pip and apt never take newer code for what is installed. Without git, the number of commits comes from the
-variable PACKAGE_COMMITS, or is 0. `make release` sets PACKAGE_RELEASE, which leaves only the release's number.
+The source whose hash is in `RECORDED` has the release's number, such as `0.10.0`. Any other source is named like
+`0.10.0.dev3100+1f0c2b7a` before that record, and like `0.10.1.dev3101+5e3a90c4` after it. These versions end with the
+number of commits and the hash, so pip and apt never take newer code for what is installed. Without git, the number of
+commits comes from the variable PACKAGE_COMMITS, or is 0.
 """
 
 import hashlib
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +24,8 @@ class Milestone(NamedTuple):
 
 NEXT = "0.10.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
+RECORDED: dict[str, str] = {}
+"""The hash of the newest release's source, by its number. `make record` writes this line."""
 HISTORY = (
     Milestone(1, "7b237d0"),
     Milestone(2, "2143993"),
@@ -51,17 +55,52 @@ HISTORY = (
     Milestone(16, "9bbbd744", "0.8.0"),
     Milestone(17, "8c27bff5"),
     Milestone(17, "9b7d7465", "0.9.0"),
+    Milestone(18, "29e9669d"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
 
 ROOT = Path(__file__).parent
-PACKAGED = ("coordd", "agent", "cli", "configs", "systemd", "pyproject.toml", "build_hook.py")
-GENERATED = ROOT / "coordd" / "coordd" / "client" / "_sync"
+PACKAGED = (
+    *("coordd", "agent", "cli", "configs", "systemd", "pyproject.toml", "build_hook.py", "README.md", "LICENSE"),
+    *("docs", "release", "requirements.lock", "CHANGELOG.md", "SECURITY.md"),
+)
+"""The source of the wheel, and the further source of the Debian package. This file has the hash, so it is not listed."""
+_NOT_SOURCE = re.compile(
+    r"""
+      (^|/) ( __pycache__/ | \.(?!helmignore$) | \# )  # caches, and hidden files of editors
+    | ( ~ | \.(bak|orig|py[cod]|rej) ) $ | \.egg-info/
+    | ^configs/helm/coordd/files/defaults\.yaml$  # a symlink to values.yaml, which a zip file may turn into text
+    """,
+    re.VERBOSE,
+)
+_GENERATED = b"# Made from _async/"
+"""The start of each file that build_hook.py writes."""
 
 
 def version() -> str:
-    return NEXT if os.environ.get("PACKAGE_RELEASE") else f"{NEXT}.dev{_commits()}+{_source_hash()}"
+    digest, release = source_hash(), NEXT
+    if NEXT in RECORDED:
+        if digest == RECORDED[NEXT]:
+            return NEXT
+        series, _, patch = NEXT.rpartition(".")
+        release = f"{series}.{int(patch) + 1}"
+    return f"{release}.dev{_commits()}+{digest[:8]}"
+
+
+def source_files() -> dict[str, bytes]:
+    """Return the content of each source file by its relative path. The selection must not depend on git."""
+    paths = (path for name in PACKAGED for path in (ROOT / name, *(ROOT / name).rglob("*")) if path.is_file())
+    names = sorted(path.relative_to(ROOT).as_posix() for path in paths)
+    files = {name: (ROOT / name).read_bytes() for name in names if not _NOT_SOURCE.search(name)}
+    return {name: content for name, content in files.items() if not content.startswith(_GENERATED)}
+
+
+def source_hash() -> str:
+    digest = hashlib.sha256()
+    for name, content in source_files().items():
+        digest.update(os.fsencode(f"{name}\0{len(content)}\0") + content)
+    return digest.hexdigest()
 
 
 def _commits() -> int:
@@ -72,14 +111,3 @@ def _commits() -> int:
     except OSError:  # there is no git
         return 0
     return int(counted.stdout) if counted.returncode == 0 and (ROOT / ".git").exists() else 0
-
-
-def _source_hash() -> str:
-    digest = hashlib.sha256()
-    for name in PACKAGED:
-        top = ROOT / name
-        for path in sorted(top.rglob("*")) if top.is_dir() else [top]:
-            if path.is_file() and "__pycache__" not in path.parts and path.parent != GENERATED:
-                digest.update(f"{path.relative_to(ROOT)}\0{path.stat().st_size}\0".encode())
-                digest.update(path.read_bytes())
-    return digest.hexdigest()[:8]

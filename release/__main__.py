@@ -1,14 +1,15 @@
-"""`make deb`, `make site` and `make release`: build into dist/."""
+"""`make deb`, `make site` and `make release` build into dist/. `make record` declares the source a release."""
 
 import argparse
 import hashlib
 import os
+import re
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 
-from package_version import NEXT, RELEASES, ROOT
+from package_version import NEXT, RELEASES, ROOT, source_files, source_hash, version
 from release import deb, site
 from release.tools import BuildError, Tools, require, run
 
@@ -32,22 +33,39 @@ def build_site(work: Path) -> list[Path]:
 
 
 def build_release(work: Path) -> list[Path]:
-    """Replace dist/NUMBER with the files of the release and their checksums."""
+    """Replace dist/VERSION with the files of the release and their checksums."""
     deb.check_host()
     require("git", "helm")
     check_releasable()
-    os.environ["PACKAGE_RELEASE"] = "1"
+    number = version()
     tools = Tools(work / "tools")
-    run("helm", "package", CHART, "--version", NEXT, "--app-version", NEXT, "--destination", work / "chart")
+    versions = "--version", chart_version(number), "--app-version", number
+    run("helm", "package", CHART, *versions, "--destination", work / "chart")
     wheel = tools.build("wheel", work / "wheel")
     files = [wheel, tools.build("sdist", work / "sdist"), deb.build(tools, wheel, work / "deb")]
     files += (work / "chart").iterdir()
-    files.append(site.archive(site.build(tools, work / "site"), work / f"coordd-manual-{NEXT}.tar.gz"))
+    files.append(site.archive(site.build(tools, work / "site"), work / f"coordd-manual-{number}.tar.gz"))
     (work / "SHA256SUMS").write_text(checksums(files), encoding="utf-8")
-    directory = DIST / NEXT
+    directory = DIST / number
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     return [Path(shutil.move(file, directory)) for file in (*files, work / "SHA256SUMS")]
+
+
+def chart_version(number: str) -> str:
+    """Return a semantic version that Helm orders as pip orders `number`, such as 0.3.0-dev.7+1f0c2b7a."""
+    return number.replace(".dev", "-dev.")
+
+
+def record(_work: Path) -> list[Path]:
+    """Write the hash of the committed source into package_version.py, which gives that source the number `NEXT`."""
+    require("git")
+    check_releasable()
+    if ignored := sorted(source_files().keys() - set(run("git", "ls-files", "-z").split("\0"))):
+        raise BuildError(f"git ignores these files, so a clone has another hash; remove them: {', '.join(ignored)}")
+    file, line = ROOT / "package_version.py", f'RECORDED: dict[str, str] = {{"{NEXT}": "{source_hash()}"}}'
+    file.write_text(re.sub(r"(?m)^RECORDED\b.*", line, file.read_text(encoding="utf-8")), encoding="utf-8")
+    return [file]
 
 
 def check_releasable() -> None:
@@ -64,7 +82,7 @@ def checksums(files: list[Path]) -> str:
 
 
 def main() -> None:
-    targets = {"deb": build_deb, "release": build_release, "site": build_site}
+    targets = {"deb": build_deb, "record": record, "release": build_release, "site": build_site}
     parser = argparse.ArgumentParser(prog="python3 -m release", description=__doc__)
     parser.add_argument("target", choices=targets)
     build = targets[parser.parse_args().target]

@@ -23,6 +23,8 @@ def install_debian(root: Path, *packages: str, with_python: bool = True) -> None
 
 
 def build_package(clone: Path, root: Path, build: str) -> None:
+    """Build a development version. A release's own source has no commit count in its version, so this adds a file."""
+    (clone / "docs" / "modified.txt").touch()
     environment = os.environ | {"PACKAGE_COMMITS": build, "PATH": python_first()}
     subprocess.run(["make", "deb"], cwd=clone, env=environment, check=True)
     shutil.move(clone / "dist", root / "srv" / build)

@@ -88,7 +88,7 @@ def test_instance_that_fails_on_an_open_page_is_expanded(page: Page, cluster: De
 
 
 def test_nodes_are_sorted_by_version(page: Page) -> None:
-    versions = ["0.9.0", "0.10.0.dev2", "0.10.0rc1", "0.10.0", "0.10.1"]
+    versions = ["0.9.0", "0.10.0.dev2", "0.10.0rc1", "0.10.0", "0.10.1.dev3+0a", "0.10.1"]
     nodes = [{"Node": f"n{9 - place}", "Name": f"n{9 - place}", "Version": v} for place, v in enumerate(versions)]
     page.open("keys")
     page.driver.execute_script(
