@@ -1,16 +1,19 @@
 """Tokens stored in prepared queries, expired tokens, and the lookup of deduplicated results."""
 
+import json
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from coordd.messages import levels
 from coordd.messages.acl import AclSetToken, Grants
-from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RegisterClient
+from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, Register, RegisterClient, ServiceDefinition
+from coordd.messages.coordinate import Coordinate, ListCoordinates, UpdateCoordinates
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd.state.access.permissions import ACL_WRITE
-from tests.support.state.harness import StateHarness, hashed
+from tests.support.state.harness import StateHarness, hashed, with_rules
 
 SECRET_HASH = hashed("lent")
 RULES = '{"service": {"web": "read"}}'
@@ -60,6 +63,34 @@ def test_token_counts_as_deleted_from_its_expiry_on(state: StateHarness) -> None
     assert machine.failing_over(query, "dc2", EXPIRES) is None
     assert machine.expiring_tokens(0, EXPIRES)
     assert not machine.expiring_tokens(EXPIRES, 1 << 64)
+
+
+@pytest.mark.parametrize(
+    ("readable", "fields", "date", "expected"),
+    [
+        pytest.param("web1 web2 edge db1", {}, 0, {"web1": "web1", "web2": "web2", "_near": "edge"}, id="all"),
+        pytest.param("web1", {}, 0, {"web1": "web1"}, id="one instance"),
+        pytest.param("edge", {}, 0, {}, id="no instance"),
+        pytest.param("web1 edge", {}, EXPIRES, {}, id="expired token"),
+        pytest.param("web1 edge", {"near": ""}, 0, {}, id="unsorted"),
+        pytest.param("web1 edge", {"token": ""}, 0, {}, id="no token"),
+        pytest.param("web1 edge", {"name": "other"}, 0, {}, id="unknown query"),
+    ],
+)
+def test_query_reveals_only_positions_that_it_sorts_by_and_its_token_may_read(
+    state: StateHarness, readable: str, fields: dict[str, Any], date: int, expected: dict[str, str]
+) -> None:
+    lend(state, levels.SUPPORTED)
+    positions = {node: Coordinate(height=number) for number, node in enumerate(("web1", "web2", "db1", "edge"), 1)}
+    for node in positions:
+        state.done(Register(node, "10.0.0.1", services=(ServiceDefinition(node, node.rstrip("12")),)))
+    state.done(UpdateCoordinates(tuple(positions.items())))
+    rules = {"service": {"web": "read"}, "node": dict.fromkeys(readable.split(), "read")}
+    state.done(AclPutPolicy("web", json.dumps(rules)))
+    query = replace(QUERY, **{"name": "nearest", "near": "edge"} | fields)
+    state.done(PutPreparedQuery("id2", query, secret_hash=SECRET_HASH if query.token else b""))
+    result = state.machine.query(ListCoordinates(prepared="nearest"), with_rules("{}"), date=date).value
+    assert dict(result.nodes) == {name: positions[node] for name, node in expected.items()}
 
 
 def test_rules_of_a_token_are_found_by_its_accessor(state: StateHarness) -> None:

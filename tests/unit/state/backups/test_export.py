@@ -21,11 +21,12 @@ from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import MoveKeys
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.lock import WantedLock
+from coordd.messages.lock import AcquireLocks, LockUser, WantedLock
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.timeline import Before
 from coordd.messages.two_phase import PauseCommits
+from coordd.state.backups.archived_rows import has_indexes_in_use
 from coordd.state.backups.export import Export
 from coordd.state.backups.loading import load
 from coordd.state.keys.versions.schema import VersionEpochRow
@@ -241,3 +242,32 @@ def test_unique_constraint_violation_leaves_the_file_empty(tmp_path: Path) -> No
         load(path, [chunk("kv", ("a", 0, 1, 1, 0, 1, "", b"")), chunk("tokens", *twins)])
     state = StateHarness(str(path))
     assert not any(state.machine.row_counts.values())
+
+
+ACQUIRE = AcquireLocks("s1", (WantedLock("job"),), user=LockUser("host"))
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        pytest.param((), False, id="unused"),
+        pytest.param((SetHistory(),), True, id="history"),
+        pytest.param((SetHistory(), SetHistory(enabled=False)), False, id="history disabled"),
+        pytest.param((c.KvPut("job", b"", acquire="s1"),), False, id="Consul's lock"),
+        pytest.param((ACQUIRE,), True, id="lock"),
+        pytest.param((ACQUIRE, c.DestroySession("s1")), True, id="past lock"),
+    ],
+)
+def test_state_and_archived_rows_agree_on_indexes_in_use(
+    tmp_path: Path, commands: tuple[c.Command, ...], expected: bool
+) -> None:
+    path = tmp_path / "state.db"
+    with closing(StateHarness(str(path), level=levels.SUPPORTED)) as state:
+        state.node()
+        state.session()
+        for command in commands:
+            assert not isinstance(state.run(command), c.Failure)
+        tables = {table.name: list(table.rows()) for table in state.machine._rows.tables}
+    assert has_indexes_in_use(tables.__getitem__) is expected
+    with closing(Export(path)) as export:
+        assert export.indexes_in_use is expected
