@@ -5,6 +5,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -130,15 +132,18 @@ def test_documented_program_registers_a_service(agent: AgentProcess) -> None:
     assert "web-8080" in agent.log
 
 
-def test_documented_program_calls_a_service(client: Client, agent: AgentProcess) -> None:
+def test_documented_program_calls_a_service(agent: AgentProcess, tmp_path: Path) -> None:
     (program,) = re.findall(r"```python\n(import httpx.*?)```", PAGE.read_text(encoding="utf-8"), re.S)
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": agent.http}
-    with HttpClient(agent.http, timeout=TIMEOUT_S) as own, Service(own, "ui", port=agent.http_port, ttl=TTL):
-        wait_for(lambda: client.instances("ui"), "the registration")
-        source = with_long_timeouts(program, ttl=3600).replace(
-            "web.service.coord/", "ui.service.coord/v1/status/leader"
-        )
-        assert subprocess.check_output([sys.executable, "-c", source], env=environment, text=True) == "200\n"
+    with (
+        ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server,
+        HttpClient(agent.http, timeout=TIMEOUT_S) as own,
+        Service(own, "web", port=server.server_port, ttl=TTL),
+    ):
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        wait_for(lambda: own.instances("web"), "the registration")
+        command = [sys.executable, "-c", with_long_timeouts(program, ttl=3600)]
+        assert subprocess.check_output(command, env=environment, text=True) == "200\n"
 
 
 def test_service_lives_as_long_as_its_process(client: Client, agent: AgentProcess) -> None:

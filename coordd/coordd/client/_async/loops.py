@@ -34,7 +34,7 @@ def run_as_leader[T](
     client, name, work = as_client(client), as_name("name", name), as_work(work)
     new_candidate = partial(client.election, name, value, ttl=ttl)
     new_candidate()
-    status = TaskStatus(f"leading {name!r}")
+    status = TaskStatus(f"running as the leader of {name!r}")
 
     async def lead() -> T:
         async with new_candidate() as election:

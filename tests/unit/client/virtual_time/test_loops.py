@@ -102,7 +102,7 @@ async def test_other_error_resigns_is_logged_and_raised(
     with pytest.raises(type(error)):
         await run_as_leader(other, "scheduler", work)
     assert await other.leader("scheduler") is None
-    assert "leading 'scheduler' failed" in caplog.text
+    assert "running as the leader of 'scheduler' failed" in caplog.text
 
 
 @pytest.mark.parametrize("ending", ["returns", "raises"])
