@@ -75,10 +75,10 @@ class App(Process):
             self.print(repr(error))
         await asyncio.sleep(self.rng.choice([0.0, 0.3, 1.0]))
 
-    def maybe_cancel(self) -> None:
-        """Perhaps cancel the current task soon, during its next requests or its wait."""
+    def maybe_cancel(self, task: asyncio.Task[Any] | None = None) -> None:
+        """Perhaps cancel a task, by default the current one, soon, during its next requests or its wait."""
         if self.proxy.fault_rate and self.rng.happens(_CANCEL_RATE):
-            task = asyncio.current_task()
+            task = task or asyncio.current_task()
             assert task is not None
             self.loop.call_later(self.rng.uniform(0, self.rng.choice([_REQUESTS_S, 2.0])), self._cancel, task)
 
@@ -96,7 +96,7 @@ class App(Process):
 
     async def work(self) -> None:
         await asyncio.sleep(self.draw_work_s())
-        self.maybe_cancel()
+        self.maybe_cancel(self._call)  # a loop runs its work in another task
 
     async def run_recipe(self, heading: str, on_print: Callable[..., None], edit: Callable[[str], str]) -> None:
         """Run the first program under a heading of recipes.md. `on_print` gets its variables and what it prints."""
