@@ -275,14 +275,15 @@ def test_hosts_that_an_old_release_set_up_are_unchanged_and_get_copies(debian: P
         site.serve_s3()
         tickets = setup_guide.set_up(site.hosts)
         alpha = site.hosts["alpha"]
-        tokens = alpha.shell("coordctl acl token list")
+        list_accessors = "coordctl acl token list | cut -d ' ' -f 1"  # the other columns differ between releases
+        tokens = alpha.shell(list_accessors)
         inputs = ("", tickets.servers, tickets.servers, tickets.agents)
         for (name, command), ticket in zip(setup_guide.COMMANDS, inputs, strict=False):
             host = site.hosts[name]
             apt(host, INSTALL, NEW)
             before, outcome = state_of(host), result(host, command, ticket)
             assert (outcome["changed"], outcome["finished"], state_of(host)) == (False, True, before)
-        assert alpha.shell("coordctl acl token list") == tokens
+        assert alpha.shell(list_accessors) == tokens
 
         start_application(site)
         site.enable_copies()
