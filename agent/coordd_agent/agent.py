@@ -37,7 +37,7 @@ from coordd_agent.catalog.diff import LocalNode
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
-from coordd_agent.catalog.overlay import LocalOverlay
+from coordd_agent.catalog.overlay import LocalOverlay, shows_agent_down
 from coordd_agent.catalog.written_ids import WrittenIds
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
@@ -460,6 +460,10 @@ class Agent:
                 pushed = await self._anti_entropy.push(_FIRST_ROUND_S)
                 if self._client.connected and not self._anti_entropy.is_stalled:
                     await self._wait_until_alive(pushed.index)
+                    # DNS has its own subscriptions, whose results may arrive later.
+                    node = self._host.node.name
+                    while any(shows_agent_down(node, view.query, view.value) for view in self._dns_pins.views()):  # noqa: ASYNC110
+                        await asyncio.sleep(_RESUBSCRIBE_S)
 
     async def _wait_until_alive(self, index: Index) -> None:
         """Wait until the catalog shows the node as alive, at this index or later. After a few

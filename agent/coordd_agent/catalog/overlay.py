@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
 from coordd.messages import drain
-from coordd.messages.node_check import ALIVE, NODE_CHECK
+from coordd.messages.node_check import AGENT_STOPPED, ALIVE, NODE_CHECK
 from coordd.messages.query import (
     Catalog,
     CatalogEntry,
@@ -61,6 +61,13 @@ def local_entry(node: LocalNode, registry: Registry) -> CatalogEntry:
         tuple(ServiceInfo(node.name, service.definition, 0, 0, later=service.later) for _, service in services),
         local_checks(node.name, registry),
     )
+
+
+def shows_agent_down(node: str, query: object, cached: QueryResult | None) -> bool:
+    """Return whether a result has an instance on this node whose agent counts as failed or stopped."""
+    entries = cached.entries if isinstance(query, ServiceHealth) and isinstance(cached, Health) else ()
+    checks = (info.check for entry in entries if entry.node.node == node for info in entry.checks)
+    return any(c.status == "critical" and (c.id == NODE_CHECK or c.notes == AGENT_STOPPED) for c in checks)
 
 
 class _Snapshot:

@@ -16,6 +16,7 @@ from coordd.messages.client import Ok
 from coordd.messages.command import CreateSession
 from coordd.messages.local import CheckSpec, UpdateTtlCheck
 from coordd.messages.query import Catalog, Checks, ListChecks, ListSessions, NodeCatalog, Sessions
+from tests.e2e.services.support import resolve
 from tests.support.agents import AgentProcess, coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -80,6 +81,34 @@ def test_stopped_agent_enters_maintenance_and_keeps_its_sessions(agent: AgentPro
         sessions = client.read(ListSessions()).value
     assert isinstance(sessions, Sessions)
     assert [session.id for session in sessions.sessions] == ["s1"]
+
+
+LATE_DNS_RESULTS = """
+import asyncio
+from coordd_agent import agent
+from coordd_agent.catalog import anti_entropy
+from coordd_agent.views.table import Subscriptions
+agent._FIRST_ROUND_S = anti_entropy.STALL_S = anti_entropy._DISCONNECTED_TIMEOUT_S = 3600.0
+publish, write = Subscriptions._publish, anti_entropy.AntiEntropy._write
+def publish_late(self, key, shared, view):
+    asyncio.get_running_loop().call_later(1.0 if shared.view else 0.0, publish, self, key, shared, view)
+async def write_late(*arguments, **options):
+    await asyncio.sleep(0.3)
+    return await write(*arguments, **options)
+Subscriptions._publish, anti_entropy.AntiEntropy._write = publish_late, write_late
+"""
+"""With this, DNS gets its first results while the host is still down, and later ones with a delay."""
+
+
+@pytest.mark.parametrize(("fails_nodes", "check"), [(False, "_node_maintenance"), (True, "serfHealth")])
+def test_first_dns_answer_after_a_restart_has_the_own_services(agent: AgentProcess, check: str) -> None:
+    agent.start()
+    agent.register("web")
+    wait_for(lambda: resolve(agent, "web.service.coord"), "web in DNS")
+    agent.stop()
+    wait_for(lambda: checks(agent).get(check) == "critical", "the host to be down")
+    agent.start(LATE_DNS_RESULTS)
+    assert resolve(agent, "web.service.coord") == {agent.address}
 
 
 class _HealthyHandler(http.server.BaseHTTPRequestHandler):
