@@ -11,7 +11,6 @@ from urllib.parse import parse_qs, urlsplit
 from tests.compat.clients.deployment import Deployment, deployment
 from tests.compat.logins.browser import Browser, chromium
 from tests.compat.logins.providers import CALLBACK, GROUP, MEMBER, OUTSIDER, Provider
-from tests.support.agents import run_coordctl
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -37,7 +36,7 @@ class Scenario:
         self.login_output = ""
 
     def as_admin(self, *arguments: str | Path) -> str:
-        return run_coordctl(self.coordd.cluster, "--token-file", self.coordd.work_dir / "root.token", *arguments)
+        return self.coordd.access.coordctl(*arguments)
 
     def as_person(self, *arguments: str, status: int = 0) -> str:
         done = subprocess.run([COORDCTL, *arguments], env=self.environment, capture_output=True, text=True, check=False)
