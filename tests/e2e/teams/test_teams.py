@@ -8,6 +8,7 @@ import base64
 import json
 import re
 import shlex
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -100,8 +101,8 @@ def site(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         assign_hosts(site)
         for team in (site.shop, site.pay):
             start_programs(site, team)
-        start_opentofu(site.shop, tofu)
-        start_vault(site.pay, vault_program)
+        start_opentofu(site.shop, install(site.shop, tofu))
+        start_vault(site.pay, install(site.pay, vault_program))
         wait_for(lambda: [len(site.sessions(team)) for team in (site.shop, site.pay)] == [3, 3], "all locks")
         wait_for(lambda: "pay-vault" in site.shop.http("GET", "v1/catalog/services")[1], "Vault's service")
         yield site
@@ -131,14 +132,20 @@ def start_programs(site: Site, team: Team) -> None:
     wait_for(lambda: host.address in host.shell(f"coordctl resolve {team.name}-api.service.coord || true"), "DNS")
 
 
-def start_opentofu(team: Team, program: Path) -> None:
+def install(team: Team, program: Path) -> str:
+    """Copy a program to the team's host, which can't see a checkout in /tmp, and return its name."""
+    shutil.copy(program, team.host.root / "usr/local/bin")
+    return program.name
+
+
+def start_opentofu(team: Team, program: str) -> None:
     (team.host.root / "root/main.tf").write_text(TOFU % setting("tofu/state"))
     team.host.shell(f"export CONSUL_HTTP_TOKEN=$(cat $COORD_TOKEN_FILE); {program} init -no-color")
     team.start(f"({program} apply -no-color -auto-approve && touch applied)")
     wait_for((team.host.root / "root/started").exists, "the apply")
 
 
-def start_vault(team: Team, program: Path) -> None:
+def start_vault(team: Team, program: str) -> None:
     (team.host.root / "root/vault.hcl").write_text(VAULT % (setting("pay/vault"), setting("pay-vault")))
     team.start(f"CONSUL_HTTP_TOKEN=$(cat $COORD_TOKEN_FILE) CHECKPOINT_DISABLE=1 {program} server -config=vault.hcl")
     wait_for(lambda: team.http("GET", "v1/sys/seal-status", port=8200)[0] == 200, "Vault")
