@@ -217,7 +217,8 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
         for server in cluster.servers:
             wait_for_log(server, "two clusters are named test")
             (line, *_) = re.findall(r"two clusters.*", server.log)
-            ids = re.findall(r"(\w{32}) \(\d+ (?:s|min) old, index \d+\)", line)
+            # The first contact may be a reply without an index.
+            ids = re.findall(r"(\w{32}) \(\d+ (?:s|min) old, index (?:\d+|unknown)\)", line)
             assert {f"cluster={each}" for each in ids} == {real, second}
             assert cluster.metrics(server)["foreign_clusters"] == 1
             assert "directory away" not in server.log
