@@ -15,7 +15,7 @@ from coordd.client.protocol.servers import ServerList
 from coordd.client.protocol.subscriptions import Subscription, Subscriptions
 from coordd.errors import BusyError, RequestError
 from coordd.messages.client import Body, Credit, Error, ReplyBody, Unsubscribe, View
-from coordd.messages.reasons import error_of
+from coordd.messages.reasons import JOIN_PORT, error_of
 from coordd.messages.stream import Delta
 from coordd.types import Index
 
@@ -160,7 +160,8 @@ class Placement:
                     subscription.checkpoint = None
                 delay = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
                 subscription.refusals, subscription.refusal = subscription.refusals + 1, error_of(body)
-                if subscription.refusals == _REFUSALS_BEFORE_WARNING:
+                # A join port is asked in an outage, which has its own warning.
+                if subscription.refusals == _REFUSALS_BEFORE_WARNING and subscription.refusal.reason != JOIN_PORT:
                     kind = type(subscription.query).__name__
                     self._log(f"a subscription to {kind} keeps being rejected: {text}")
                 self.subscriptions.unplace(subscription, now + delay * self._rng.uniform(0.5, 1.0))
