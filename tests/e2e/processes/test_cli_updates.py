@@ -37,6 +37,8 @@ class Site:
 
     def state(self, line: str) -> object:
         def stable(row: dict[str, Any]) -> dict[str, Any]:
+            if row.get("text") == "":  # a join saves only the rules of its policy
+                row["text"] = row["rules"]
             volatile = "index|version|revision|compacted|begins|since|events|^bytes"
             return {key: value for key, value in row.items() if not re.search(volatile, key)}
 
