@@ -11,7 +11,7 @@ from selenium.webdriver.common.by import By
 
 from coordd.client import Client
 from tests.e2e.ui.browser import Page, browser, dev, resize
-from tests.e2e.ui.screenshots import HEIGHT, WIDTH, fill
+from tests.e2e.ui.screenshots import HEIGHT, WIDTH, fill, fill_keys
 from tests.support.packages import npm_packages
 from tests.support.waiting import TIMEOUT_S
 
@@ -56,6 +56,7 @@ def page(axe: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
         Client(agent=cluster.agent, timeout=TIMEOUT_S) as client,
     ):
         fill(cluster)
+        fill_keys(client)
         client.kv_put("config/bytes", b"\x00\xff")
         client.kv_put("config/gone", b"")
         client.kv_delete("config/gone")

@@ -75,7 +75,7 @@ def test_key_that_expires_during_an_edit_does_not_return_as_permanent(page: Page
         page.wait_for_text("Expires at")
         page.driver.find_element(By.TAG_NAME, "textarea").send_keys("b")
         client.kv_delete("brief")
-        wait_for(lambda: "Expires at" not in page.text(), "the editor to see the deletion")
+        page.wait_for_text("was deleted or has expired")
         page.click("Compare and save…")
         page.wait_for_text("Invalid TTL")
         assert client.kv_get("brief") is None
