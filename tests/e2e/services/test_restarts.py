@@ -235,7 +235,7 @@ def test_refusal_for_the_agents_token_does_not_ask_for_the_callers(manual: Manua
     agent = manual.new_agent("h2")
     agent.edit(token_file=manual.directory / "h2.token")
     agent.start()
-    manual.shell("coordctl services register api --port 80", agent)
+    assert "keeps trying" in manual.shell("coordctl services register api --port 80", agent, 4)
     printed = manual.shell("coordctl services restart api --observe 0 -- true", agent, 4)
     assert ("the agent's own token" in printed, "--token-file" in printed) == (True, False)
 

@@ -213,8 +213,8 @@ async def instances_omit_critical_ones(t: Trial) -> None:
     await _register_instances(t)
     instances = await t.read(lambda: t.client.instances(t.name))
     assert [(entry.service.service.id, entry.address, entry.port) for entry in instances] == [("up", "192.0.2.1", 80)]
-    assert await t.read(lambda: t.client.instances(t.name, tag="v2")) == instances
-    assert await t.read(lambda: t.client.instances(t.name, tag="v1")) == ()
+    assert await t.client.instances(t.name, tag="v2") == instances
+    assert await t.client.instances(t.name, tag="v1") == ()
 
 
 async def put_sets_and_removes_a_ttl(t: Trial) -> None:
