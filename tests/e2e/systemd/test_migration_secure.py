@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -20,6 +19,7 @@ from tests.e2e.systemd.consul_site import SYNC_S, start_consul
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.e2e.systemd.setup_guide import Hosts, result, run, run_interrupted, state_of, ticket_in
+from tests.support.identity_provider import sign
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -100,7 +100,7 @@ def register_with_a_login(host: Container) -> None:
     config = {"JWTValidationPubKeys": [public.decode()], "JWTSupportedAlgs": ["ES256"]}
     assert request(host, "acl/auth-method", {"Name": "jobs", "Type": "jwt", "Config": config})
     assert request(host, "acl/binding-rule", {"AuthMethod": "jobs", "BindType": "service", "BindName": "job"})
-    bearer = jwt.encode({"sub": "job", "nbf": int(time.time()) - 60, "exp": int(time.time()) + 3600}, key, "ES256")
+    bearer = sign({"sub": "job", "nbf": int(time.time()) - 60, "exp": int(time.time()) + 3600}, key, "ES256")
     login = "env -u CONSUL_HTTP_TOKEN consul login -method jobs -bearer-token-file ~/jwt -token-sink-file ~/login"
     secret = host.shell(f"printf {bearer} > ~/jwt; {login}; cat ~/login").strip()
     assert request(host, "agent/service/register", {"Name": "job", "Check": {"TTL": "1h"}}, token=secret)
