@@ -23,7 +23,7 @@ from coordd.client.protocol.core import ClientCore, Result
 from coordd.client.protocol.subscriptions import Subscription
 from coordd.errors import RequestError
 from coordd.messages import codec
-from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReplyBody, Write
+from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, Reply, ReplyBody, Write
 from coordd.messages.command import Command, encode
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.query import ListNodes, NodeCatalog, ResolveToken, ServiceHealth
@@ -52,7 +52,7 @@ class _UndecodedDelta(Delta, frozen=True, tag="dl"):
 def skip_entries_of_deltas() -> None:
     """Make this process leave the entries of all deltas encoded."""
     body = reduce(or_, (_UndecodedDelta if kind is Delta else kind for kind in get_args(ReplyBody)))
-    codec._reply = msgspec.msgpack.Decoder(msgspec.defstruct("Reply", [("id", int), ("body", body)], array_like=True))
+    codec._reply = msgspec.msgpack.Decoder(msgspec.defstruct("Reply", [("body", body)], bases=(Reply,), frozen=True))
 
 
 class Loop:
