@@ -24,6 +24,7 @@ state_checkpoint_ms = 100
 """
 
 KEPT = {"raft.db", "raft.db-wal", "journal", "high_water", "identity.json", "founding.json", "lock", "reserve"}
+KEPT |= {"upgrade_hold"}  # a server that restarts from a state before the level's rise adopts its peers' hold
 DROP_SOON = "import functools, coordd.server.daemon as d; d.Deps = functools.partial(d.Deps, snapshot_keep_seconds=0.5)"
 """Deletes unused snapshots after half a second instead of a minute."""
 

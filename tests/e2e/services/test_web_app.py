@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import httpx
@@ -112,10 +112,13 @@ class App:
         assert self.master.poll() is None, self.log.read_text()
         return self.log.read_text().count("Application startup complete")
 
-    def replace_worker(self, number: int) -> None:
-        """Send a signal to the oldest worker, and wait for its successor."""
+    def replace_worker(self, number: int, between_calls: AbstractContextManager[object] | None = None) -> None:
+        """End the oldest worker with a signal, and wait for its successor."""
         before = self.starts()
-        min(psutil.Process(self.master.pid).children(), key=psutil.Process.create_time).send_signal(number)
+        worker = min(psutil.Process(self.master.pid).children(), key=psutil.Process.create_time)
+        with between_calls or nullcontext():
+            worker.send_signal(number)
+            wait_for(lambda: not worker.is_running(), "the worker's exit")
         self.wait_for_starts(before + 1)
 
     def reload(self) -> None:
@@ -144,11 +147,14 @@ class Caller(threading.Thread):
         super().__init__(daemon=True)
         self.shop, self.stopped = shop, threading.Event()
         self.results: list[object] = []
+        self.turn = threading.Lock()
+        """Held during a call."""
 
     def run(self) -> None:
         while not self.stopped.wait(0.05):
             try:
-                response = self.shop.get("/upstream")
+                with self.turn:
+                    response = self.shop.get("/upstream")
                 self.results.append(response.json().get("service") or response.text)
             except Exception as error:
                 self.results.append(error)
@@ -197,7 +203,7 @@ def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster:
         with caller.no_failures("workers that exit or are killed"):
             index = client.instances("stock")[0].service.create_index
             for number in (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM):
-                stock.replace_worker(number)
+                stock.replace_worker(number, caller.turn)  # no other instance could repeat an interrupted call
             shop.replace_worker(signal.SIGKILL)
             assert client.instances("stock")[0].service.create_index == index
         with caller.no_failures("a killed leader"):
