@@ -196,6 +196,29 @@ def application(environ, start_response):
     return [json.dumps(values).encode()]
 """
 
+FORK_DURING_HANDSHAKE = f"""
+import faulthandler, os, time
+client = connect(timeout={TIMEOUT_S})
+
+def in_child(work):
+    if not (pid := os.fork()):
+        work()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+
+def read():
+    faulthandler.dump_traceback_later({TIMEOUT_S}, exit=True)
+    client.kv_get("app-mode")
+
+def subscribe_and_fork():
+    client.subscribe(KvGet("app-mode"), lambda view: None)
+    time.sleep(step / 10_000)
+    in_child(read)
+
+for step in range(50):
+    in_child(subscribe_and_fork)  # OpenSSL takes most of its locks in the first handshake of a process
+"""
+
 LOCKING_APP = f"""
 import json
 client = connect(timeout={TIMEOUT_S})
@@ -336,6 +359,12 @@ def test_subscription_continues_in_a_preloaded_worker(
         wait_for(lambda: get(port) == ["a"], "the first value")
         deployment.admin.kv_put("app-mode", "b")
         wait_for(lambda: get(port) == ["a", "b"], "the change")
+
+
+def test_fork_during_a_handshake_does_not_block_the_child(environments: dict[str, dict[str, str]]) -> None:
+    """The master of `gunicorn --preload` has real threads, because only its workers patch."""
+    with python(environments["https"], "-c", IMPORT + FORK_DURING_HANDSHAKE) as program:
+        assert program.wait(3 * TIMEOUT_S) == 0
 
 
 @both_schemes

@@ -35,9 +35,10 @@ _abandoned: list[object] = []
 _mutexes: dict[int, threading.RLock] = {}
 _thread_process = ContextVar[int | None]("thread_process", default=None)
 """The process that has started the current thread, if this is a background thread of the library."""
-import_lock = _thread.RLock()
-"""Hold this while resolving a lazy import. A fork waits for it, because a child that inherits another thread's
-unfinished import deadlocks when it imports the same module. gevent does not patch this lock."""
+fork_lock = _thread.RLock()
+"""A fork waits for this lock. Hold it while resolving a lazy import or setting up TLS, but never while waiting for
+the network. A child that inherits another thread's unfinished import, or a lock of OpenSSL, deadlocks. gevent does
+not patch this lock."""
 
 
 class InheritedThreadExit(BaseException):
@@ -131,5 +132,5 @@ def _notify_clients() -> None:
 
 
 # `before` hooks run in reverse order. This one must precede logging's, whose lock an import needs for `getLogger`.
-os.register_at_fork(before=import_lock.acquire, after_in_parent=import_lock.release, after_in_child=import_lock.release)
+os.register_at_fork(before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release)
 os.register_at_fork(after_in_child=_notify_clients)

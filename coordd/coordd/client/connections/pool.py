@@ -22,14 +22,16 @@ import _socket
 import atexit
 import math
 import os
+import select
 import socket
 import threading
 from contextlib import suppress
 from functools import partial
+from typing import cast
 lazy import ssl
 
 from coordd.client import settings
-from coordd.client.connections import forks
+from coordd.client.connections import forks, green
 from coordd.client.signals import reraise_from_handler
 
 MAX_IDLE = 32
@@ -98,8 +100,8 @@ class Connection:
             return isinstance(error, self._blocking_errors)
         return False
 
-    def start_tls(self, context: ssl.SSLContext, server_name: str) -> ssl.SSLSocket:
-        """Wrap the socket. The caller performs the handshake."""
+    def start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
+        """Wrap the socket. `handshake` or `continue_handshake` must follow."""
         self.closed_errors += (ssl.SSLEOFError,)
         self._blocking_errors += (ssl.SSLWantReadError,)
         wrap = context.wrap_socket
@@ -107,8 +109,29 @@ class Connection:
             # The context predates gevent's patch. A worker may lack the privileges to load its files again.
             context.sslsocket_class = ssl.SSLSocket
             wrap = partial(ssl.SSLContext.wrap_socket, context)
-        self.socket = wrap(self.socket, server_hostname=server_name, do_handshake_on_connect=False)
-        return self.socket
+        with forks.fork_lock:
+            self.socket = wrap(self.socket, server_hostname=server_name, do_handshake_on_connect=False)
+
+    def continue_handshake(self) -> None:
+        """Advance the handshake of a non-blocking socket. Raises: SSLWantReadError or SSLWantWriteError until it is done."""
+        with forks.fork_lock:
+            cast("ssl.SSLSocket", self.socket).do_handshake()
+
+    def handshake(self, timeout: float) -> None:
+        """Complete the handshake. Raises: OSError."""
+        if self._is_green or green.is_patched():  # no other greenlet runs while OpenSSL does, so none can fork
+            cast("ssl.SSLSocket", self.socket).do_handshake()
+            return
+        deadline = settings.clock() + timeout
+        self.socket.settimeout(0)
+        while True:
+            try:
+                return self.continue_handshake()
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                event = select.POLLIN if isinstance(error, ssl.SSLWantReadError) else select.POLLOUT
+            (poll := select.poll()).register(self.socket, event)
+            if not poll.poll(1000 * max(0.0, deadline - settings.clock())):
+                raise TimeoutError("the TLS handshake timed out")
 
     def interrupt(self) -> None:
         """Make the request in progress fail. Any thread may call this."""
