@@ -24,7 +24,7 @@ class Milestone(NamedTuple):
 
 NEXT = "0.10.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
-RECORDED: dict[str, str] = {"0.10.0": "0171ae0b6a1db950e63c989626b331b86c6a70568b5a3114a06af6f062baef27"}
+RECORDED: dict[str, str] = {}
 """The hash of the newest release's source, by its number. `make record` writes this line."""
 HISTORY = (
     Milestone(1, "7b237d0"),
