@@ -1,5 +1,6 @@
 """The decision that a blocking query takes when its subscription and its read disagree."""
 
+import asyncio
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -9,6 +10,7 @@ from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.query import KvList, KvPairs
 from coordd_agent.requests.blocking import LAG_ATTEMPTS, LAG_S, BlockingQueries, Wait, decide
 from coordd_agent.runtime.future import Future
+from coordd_agent.views.table import SharedView
 
 BODY = Read(KvList("a"), index=10, wait_ms=1000)
 STALE = replace(BODY, consistency="stale")
@@ -31,14 +33,15 @@ def result(index: int, *, filtered: bool = False) -> ReadResult:
         pytest.param(BODY, START, view(12, 11), 10, Wait(10, 10, 1, LAG_S), id="lagging read"),
         pytest.param(BODY, START, view(9, 8), 10, Wait(10, 0), id="lagging view"),
         pytest.param(BODY, START, view(9, 8), 8, Wait(10, 0, verifies_index=True), id="unknown index"),
-        pytest.param(BODY, START, view(12, 11, filtered=True), 10, Wait(11, 10), id="filtered"),
+        pytest.param(BODY, START, view(12, 11, filtered=True), 10, Wait(11, 12), id="filtered"),
+        pytest.param(BODY, Wait(30, 31), view(12, 11), 10, Wait(10, 0), id="older view after a filtered one"),
         pytest.param(STALE, START, view(12, 11, filtered=True), 10, Wait(10, 10, 1, LAG_S), id="filtered and stale"),
         pytest.param(
             STALE,
             Wait(10, 10, LAG_ATTEMPTS),
             view(12, 11, filtered=True),
             10,
-            Wait(11, 10, LAG_ATTEMPTS + 1, read_after_s=LAG_S * 32),
+            Wait(11, 12, LAG_ATTEMPTS + 1, read_after_s=LAG_S * 32),
             id="filtered and still stale",
         ),
     ],
@@ -65,3 +68,16 @@ async def test_new_cluster_between_two_waits_ends_the_query() -> None:
     quota = MagicMock(authenticate=AsyncMock())
     queries = BlockingQueries(MagicMock(), subscriptions, MagicMock(join=read), quota, MagicMock())
     assert await queries.run(replace(BODY, wait_ms=600_000), "", 600.0) == result(2)
+
+
+@pytest.mark.parametrize(("body", "retries"), [(BODY, 0), (STALE, LAG_ATTEMPTS)])
+async def test_filtered_view_of_a_lost_cluster_hides_no_change_of_the_new_one(body: Read, retries: int) -> None:
+    """The new cluster's first view arrives during a read, so the next wait sees no reset."""
+    seen, wait = view(343, 343, filtered=True), Wait(10, 10, retries)
+    for shared in (SharedView(view(88, 10, filtered=True)), SharedView(view(90, 90, filtered=True))):
+        decision = decide(body, wait, seen, result(10, filtered=True), is_over=False)
+        assert isinstance(decision, Wait)
+        wait = decision
+        async with asyncio.timeout(5):
+            seen = await shared.past(wait.past, wait.known)
+        assert seen is shared.view
