@@ -484,7 +484,7 @@ class Subscriptions:
                     until = min(until, asyncio.get_running_loop().time() + CATCH_UP_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
-                        await shared.past(index, 0)
+                        await shared.past(index, min(index, view.index))  # a new subscription marks no reset
             return Latest(await shared.after(None), hit, shared.freshness)
 
     def peek(self, query: AnyQuery, token: str) -> Latest | None:

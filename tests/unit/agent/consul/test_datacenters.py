@@ -31,7 +31,7 @@ from coordd.messages.server_health import SetServerStatus
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.requests import blocking
-from coordd_agent.views.remote import JoinedServers, follow
+from coordd_agent.views.remote import WAIT_S, JoinedServers, follow
 from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import ConsulApi
@@ -322,6 +322,31 @@ async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: 
     await dc2.apply(KvPut("a", b"1"))
     response = await asyncio.wait_for(consul.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
     assert response.body == b"1"
+
+
+async def test_failed_poll_does_not_hide_that_an_index_is_of_a_lost_cluster(
+    dc2: UnitCluster, consul: ConsulApi
+) -> None:
+    errors, poll = [Error("internal", "failed")], ServersRequest(state=True)
+    dc2.proxy.on_reply = lambda request, reply: errors.pop() if errors and request.body == poll else reply
+    await dc2.apply(KvPut("a", b"1"))
+    response = await asyncio.wait_for(consul.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
+    assert (response.body, errors) == (b"1", [])
+
+
+async def test_cached_blocking_read_returns_after_a_new_bootstrap_during_a_partition(
+    gateway: Gateway, start_cluster: StartCluster, dc2: UnitCluster, consul: ConsulApi
+) -> None:
+    path = "/v1/health/service/web?dc=dc2&cached"
+    for port in range(1, 20):
+        dc2.state.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=port),)))
+    waiting = asyncio.ensure_future(consul.get(f"{path}&index={(await consul.get(path)).index}&wait=10m"))
+    gateway.partitioned.add("dc2")
+    await asyncio.sleep(2 * WAIT_S)
+    assert not waiting.done()
+    gateway.remotes["dc2"] = await start_cluster()
+    gateway.partitioned.clear()
+    assert (await asyncio.wait_for(waiting, 60)).json == []
 
 
 async def test_remote_blocking_read_returns_for_an_index_in_a_gap(dc2: UnitCluster, consul: ConsulApi) -> None:
