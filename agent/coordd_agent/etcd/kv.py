@@ -8,6 +8,7 @@ The `_start_*` functions are the fast path (`method.py`) of the handlers with th
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Literal, TypeAlias
 
@@ -115,10 +116,10 @@ async def _range_stream(caller: Caller, requests: AsyncIterator[Message]) -> Asy
     try:
         first = await _first_chunk(caller, request)
         await caller.audit(request)  # the client may leave after any chunk
-        responses = messages(first)
-        del first  # only one chunk at a time counts against the memory quota
-        async for response in responses:
-            yield wire.RangeStreamResponse(range_response=response)
+        async with aclosing(messages(first)) as responses:
+            del first  # only one chunk at a time counts against the memory quota
+            async for response in responses:
+                yield wire.RangeStreamResponse(range_response=response)
     finally:
         caller.release_memory()
 

@@ -1,6 +1,6 @@
 """etcd's API of an agent with a simulated server. Methods are called directly, without gRPC."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any, cast
 
@@ -25,7 +25,7 @@ _METHODS = {method.name.partition("/")[2]: method for method in METHODS} | {meth
 """By short and by full name. The short name `Watch` is etcd's method, not that of gRPC's health service."""
 
 
-async def _alone(request: Message) -> AsyncIterator[Message]:
+async def _alone(request: Message) -> AsyncGenerator[Message]:
     yield request
 
 
@@ -58,7 +58,7 @@ class EtcdApi:
         if not method.is_stream:
             return await merged(method.decoded(await method.answer(caller, request)))
         try:
-            async with aclosing(method.run(caller, _alone(request))) as responses:
+            async with aclosing(_alone(request)) as requests, aclosing(method.run(caller, requests)) as responses:
                 return method.decoded(await anext(responses))
         except CoorddError as error:
             raise caller.status(error) from error
