@@ -238,6 +238,13 @@ async def test_unclosed_client_survives_forks_and_exits_quietly(site: Site, prox
     assert proxy.accepted == 1 + 4 + 2  # the parent, the children that make calls, and the calls at exit
 
 
+async def test_unanswered_tls_handshake_times_out(kind: Any) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"https://127.0.0.1:{silent.getsockname()[1]}"
+        with closing(kind(url, timeout=0.2)) as client, pytest.raises(AgentUnreachableError, match="timed out"):
+            await asyncio.wait_for(call(client.kv_get, "a"), TIMEOUT_S)
+
+
 def test_wait_returns_the_futures_that_close_has_cancelled() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         with HttpClient(f"127.0.0.1:{silent.getsockname()[1]}", timeout=TIMEOUT_S) as client:
