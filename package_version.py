@@ -24,7 +24,7 @@ class Milestone(NamedTuple):
 
 NEXT = "0.10.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
-RECORDED: dict[str, str] = {}
+RECORDED: dict[str, str] = {"0.10.0": "661f3853ff6d8ceec891a355d52fa759a5eefbef76abb72131f2a3b6566eda4c"}
 """The hash of the newest release's source, by its number. `make record` writes this line."""
 HISTORY = (
     Milestone(1, "7b237d0"),
