@@ -22,7 +22,7 @@ class Milestone(NamedTuple):
     release: str = ""
 
 
-NEXT = "0.10.0"
+NEXT = "0.11.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
 RECORDED: dict[str, str] = {"0.10.0": "661f3853ff6d8ceec891a355d52fa759a5eefbef76abb72131f2a3b6566eda4c"}
 """The hash of the newest release's source, by its number. `make record` writes this line."""
@@ -56,6 +56,7 @@ HISTORY = (
     Milestone(17, "8c27bff5"),
     Milestone(17, "9b7d7465", "0.9.0"),
     Milestone(18, "29e9669d"),
+    Milestone(18, "be00f459c", "0.10.0"),
 )
 """Oldest first. The table in docs/reference/feature-levels.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}

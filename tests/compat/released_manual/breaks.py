@@ -6,9 +6,5 @@ Each value is a quotation from the line of the changelog that gives the upgrade 
 NAMES: dict[str, str] = {}
 """The keys are names as `test_names.py` reports them."""
 
-EXAMPLES: dict[str, str] = {
-    "README.md, example 18: coordctl sql \"SELECT key, version FROM kv WHERE key LIKE 'config/%'\"": (
-        "Pass the `--file` that `dev` prints"
-    ),
-}
+EXAMPLES: dict[str, str] = {}
 """The keys are examples as `test_examples.py` reports them."""
