@@ -96,8 +96,6 @@ class Invitation(msgspec.Struct, frozen=True):
     secret: str
     expires: int
     """Unix seconds."""
-    token: str = ""
-    """Equal to the secret. `coordctl` 0.9 generates its own token only then."""
 
 
 @app.command("list")
@@ -151,7 +149,7 @@ def invite(
     call.link.write(InviteDatacenter(_hashed(secret), expires * 10**9, _offer(service, prefix, write_prefix)), Done)
     _prepare(call, prefix, write_prefix)
     servers = [f"{server.address}@{server.public_key}" for server in own.for_remote()]
-    invitation = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires, token=secret)
+    invitation = Invitation(own.cluster_name, own.cluster_id, servers, secret, expires)
     text = msgspec.json.format(msgspec.json.encode(invitation), indent=2)
     if out is None:
         typer.echo(text.decode())

@@ -62,7 +62,7 @@ between its public ones. In a union, `...` stands for internal types."""
 
 _REASONS = """\
 A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
-if the cause has none. Texts may be reworded. A client refuses a server or agent before 0.9 with the reason
+if the cause has none. Texts may be reworded. A client refuses a server or agent before 0.10 with the reason
 `PEER_TOO_OLD`, in an `InvalidError`, or in an `OutcomeUnknownError` if a write may have taken effect in part.
 Reasons include these:"""
 REASONS_BY_ERROR = {

@@ -21,8 +21,8 @@ def is_in_history(revision: str = LAST_RELEASE) -> bool:
 
 
 def accepting_old_peers() -> AbstractContextManager[object]:
-    """Let the clients in this process use servers and agents before 0.9, so that a test can set them up."""
-    return patch("coordd.client.protocol.old_peers.proves_too_old", return_value=False)
+    """Let the clients in this process use servers and agents before the last release, so that a test can set them up."""
+    return patch("coordd.client.protocol.core.OLDEST_SERVED", 0)
 
 
 def unpack(directory: Path, revision: str = LAST_RELEASE) -> str:

@@ -33,7 +33,6 @@ from coordd.messages.acl_query import OwnToken
 from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.codec import MAX_RESPONSE_BYTES
 from coordd.messages.entry import UNREADABLE
-from coordd.messages.pages import PagedAfter09
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import (
     Health,
@@ -150,11 +149,11 @@ class StaleCache:
         instead; the remote side's error."""
         if isinstance(read.query, KvList) and read.query.since:  # read once, but it would grow and evict others
             raise ConflictError("the changes of a list are not cached")
-        # Clients of 0.9 and later ones must share an entry, or it would be missing after an upgrade or a rollback.
+        # Saved entries have these forms of a query as their keys, and must be found after an upgrade.
         query = without_expiry(read.query)
         if isinstance(query, ListChecks):
             query = replace(query, without_services=False)
-        elif isinstance(query, PagedAfter09) and query.after == "":
+        elif isinstance(query, ListNodes | ListSessions | ListTokens) and query.after == "":
             with contextlib.suppress(InvalidError):  # the list may exceed one response
                 whole = await self._serve(link, replace(read, query=replace(query, after=None)), token, budget, choice)
                 if len(cast(msgspec.Raw, whole.value)) <= MAX_RESPONSE_BYTES:  # a view from deltas has no limit

@@ -259,9 +259,6 @@ class HealthRequest(Wire, frozen=True, tag="oh"):
     """Return the health of all servers as the leader sees it. Reply: ClusterHealth. Permission:
     operator:read."""
 
-    probes_promotion: bool = False
-    """Reply Ok instead. `coordctl` 0.9 requires that reply before it sends `PromoteServerRequest`."""
-
 
 Body: TypeAlias = (
     Write
@@ -449,7 +446,7 @@ class HeartbeatAck(Wire, frozen=True, tag="bt"):
     """Whether the cluster has neither joined datacenters nor Raft groups."""
     is_short_of_watches: bool = False
     """Whether more than half of this server's watches, or of the blocking reads that it forwards to one
-    datacenter, are in use. The agent then ends its idle subscriptions. False from a server of 0.9."""
+    datacenter, are in use. The agent then ends its idle subscriptions."""
 
 
 class ServerInfo(Row, frozen=True):
@@ -503,7 +500,7 @@ class Servers(Wire, frozen=True, tag="sl"):
     datacenter: str = ""
     """The agent's name for the datacenter, in a reply over HTTP. It may differ from `cluster_name`."""
     figures: dict[str, str | int | float | bool] = {}
-    """The few metrics of the answering server that `can-stop` needs. A server of 0.9 sends none."""
+    """The few metrics of the answering server that `can-stop` needs."""
     health: ClusterHealth | None = None
     """From a leader, the part of its report that `can-stop` needs."""
 

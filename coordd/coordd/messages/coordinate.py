@@ -52,7 +52,7 @@ class ListCoordinates(Wire, frozen=True, tag="qd"):
     prepared: str = ""
     """Instead of `node`: return the positions that this prepared query sorts by, with the permissions of
     its token. Its `near` node has the name that `FindPreparedQuery` shows to the caller, which may be
-    `HIDDEN_NEAR`. Servers of 0.9 ignore this."""
+    `HIDDEN_NEAR`."""
 
 
 class Coordinates(Wire, frozen=True, tag="ro"):

@@ -39,7 +39,7 @@ class SetDrain(CommandOfLevel17, frozen=True, tag="cD"):
     Permission: node:write.
 
     The leader refuses the command if the drain has another reason than `required_reason`. It never logs `force`
-    and `if_reason`, because servers of 0.9.0 can't decode them. So a leader of 0.9.0 refuses them too.
+    and `if_reason`, because level 17 has no such fields.
     """
 
     node: str

@@ -149,7 +149,7 @@ class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
     with this name. The session ends."""
     if_session: Annotated[str, since(7)] = ""
     """With `of_key`: only if this session holds the key. The leader checks this and never logs it, so
-    it needs no feature level. A leader of 0.9.0 refuses the command as unreadable."""
+    it needs no feature level."""
 
     def for_log(self) -> ForceLockRelease:
         return ForceLockRelease(self.name, self.reason, self.token, self.of_key)

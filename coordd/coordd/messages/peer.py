@@ -240,12 +240,12 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """Whether the sender keeps the feature level from rising."""
     bootstraps_alone: bool = False
     """Whether the sender would bootstrap a cluster by itself if its data directory were empty."""
-    accepts_forwarded: bool = False
-    """Always true. A follower of 0.9 forwards requests only to a leader that sets this."""
+    reserved: bool = False
+    """Unused. Messages identify the later fields by their position."""
     join_port: int = 0
     """The number of the sender's join port; 0 if it has none."""
-    forwards_promotions: bool = False
-    """Always true. A leader of 0.9 confirms a forwarded `probes_promotion` only if all servers set this."""
+    reserved_too: bool = False
+    """Unused. Servers of 0.10 set it, so it can't get a new meaning beside them."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):

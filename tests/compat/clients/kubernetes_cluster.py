@@ -332,12 +332,9 @@ class Operator:
     def work(self) -> None:
         released = f"git show {LAST_RELEASE}:{MANIFEST.relative_to(ROOT)}"
         manifest = self._node.shell(released) if is_in_history() else MANIFEST.read_text()
-        if "bootstrap.sh" not in manifest:  # 0.9's image had this default, and the test runs today's image
-            manifest = manifest.replace("    expect = 3\n", "    expect = 3\n    auto_bootstrap = true\n")
         self._write_manifest(manifest)
         self.type("Install without Helm")
-        if "bootstrap.sh" in manifest:
-            self.type("Bootstrap by hand")
+        self.type("Bootstrap by hand")
         self._await_rollouts()
         self.ctl("services register web --port 80")
         self.ctl("kv put limit 10")

@@ -168,7 +168,7 @@ class Steps:
             try:
                 seen.append(CONSUL_VERSION.sub("", VARIES.sub("", self.run(line))))
             except (RefusedError, CoorddError, OSError) as error:
-                seen.append(f"refused: {error}".replace(" has expired,", ""))  # 0.9 names fewer causes
+                seen.append(f"refused: {error}")
         return " | ".join(filter(None, seen))
 
     def type_literally(self, command: str) -> str:

@@ -1,4 +1,4 @@
-"""`coordctl maint --node` with real processes, for a host with the current agent and one with that of 0.9.0."""
+"""`coordctl maint --node` with real processes, for a host with the current agent and one with the last release's."""
 
 import asyncio
 import http.server
@@ -39,9 +39,9 @@ zmq.Socket.connect = lambda self, address: connect(self, {}.get(address, address
 """
 
 
-@pytest.fixture(scope="module", params=["current", pytest.param("0.9.0", marks=pytest.mark.needs("history"))])
+@pytest.fixture(scope="module", params=["current", pytest.param("last release", marks=pytest.mark.needs("history"))])
 def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> str:
-    return "" if request.param == "current" else released.unpack(tmp_path_factory.mktemp("released"), request.param)
+    return "" if request.param == "current" else released.unpack(tmp_path_factory.mktemp("released"))
 
 
 @contextmanager

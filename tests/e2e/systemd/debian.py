@@ -13,13 +13,12 @@ OLD, NEW = "9", "10"
 """The commit counts of two builds. Compared as strings, they would have the wrong order."""
 
 
-def install_debian(root: Path, *packages: str, with_python: bool = True) -> None:
-    """Install the distribution with its own Python and, if `with_python` is set, the Python of a new build."""
+def install_debian(root: Path, *packages: str) -> None:
+    """Install the distribution with its own Python and the Python of a new build."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
     include = ",".join(["--include=ca-certificates,iproute2,procps,python3,systemd", *packages])
     subprocess.run(["mmdebstrap", "--quiet", "--variant=minbase", include, suite, root], check=True)
-    if with_python:
-        copy_python(root)
+    copy_python(root)
 
 
 def build_package(clone: Path, root: Path, build: str) -> None:

@@ -14,10 +14,6 @@ from tests.support.released import unpack
 ROOT = Path(__file__).parents[3]
 LINES_FOR_ALL = 3
 """This many lines of the installation need this machine's network, and run once for all hosts."""
-_RELEASED_COMMANDS = """umask 022; /usr/bin/python3 -m venv /opt/coordd
-/opt/coordd/bin/pip install '.[cli,etcd,jwt]'
-ln -sf /opt/coordd/bin/coordctl /usr/local/bin/coordctl"""
-"""Those lines in the manual of 0.9, with all extras and the distribution's Python."""
 PREPARE, SWITCH, SWITCH_BACK, CLEAN_UP = blocks_after("upgrade.md", "Upgrade an installation with pip")[:4]
 
 
@@ -28,7 +24,7 @@ def _commands() -> list[str]:
 @contextmanager
 def programs(directory: Path, revision: str = "") -> Iterator[Path]:
     """Yield a file system layer with the programs of this checkout or of a commit, which all hosts share."""
-    lines = _RELEASED_COMMANDS if revision else "\n".join(_commands()[:LINES_FOR_ALL])
+    lines = "\n".join(_commands()[:LINES_FOR_ALL])
     with layer(directory) as below:
         (clone := below / "srv" / "clone").mkdir(parents=True)
         if revision:

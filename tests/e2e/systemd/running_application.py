@@ -18,7 +18,7 @@ class Write(NamedTuple):
 
 def start_application(site: Site) -> None:
     alpha, h1 = site.hosts["alpha"], site.hosts["h1"]
-    create_token = snippet("access.md", "Create a token").replace(" --name report", "")  # an upgrade begins with 0.9
+    create_token = snippet("access.md", "Create a token")
     alpha.shell(f"cd\n{create_token}")
     rules = snippet("access.md", "Write a policy", 'lock "nightly"')
     alpha.shell(f"coordctl acl policy write report '{rules}'")

@@ -1,6 +1,6 @@
 """Upgrades the cluster of install.md from the last release by upgrade.md, while an application writes and resolves.
 
-The last release runs on the distribution's Python. The tests of the package are the steps of one history, and run in order.
+The tests of the package are the steps of one history, and run in order.
 """
 
 import json
@@ -20,7 +20,6 @@ from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.recovery_site import Site, new_site
 from tests.e2e.systemd.running_application import lines_of, next_write, start_application, writes
 from tests.support import released
-from tests.support.packages import DEBIAN_PYTHON, copy_python
 
 pytestmark = [
     pytest.mark.extended,
@@ -32,13 +31,13 @@ pytestmark = [
 ON_SERVER, ON_AGENT = blocks_after("upgrade.md", "Upgrade")[:2]
 QUESTIONS = ("key:report/a write", "key:other read", "service:web write", "acl read")
 NOT_LISTENING = "ConnectionRefusedError(111, 'Connection refused')"
-OLD_PYTHON, NEW_PYTHON = str(DEBIAN_PYTHON.resolve()), str(Path(sys.executable).resolve())
+PYTHON = Path(sys.executable).resolve()
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     root, old, new = map(tmp_path_factory.mktemp, ("debian", "old", "new"))
-    install_debian(root, with_python=False)
+    install_debian(root)
     released.unpack(old)
     build_package(old, root, OLD)
     installed.copy_sources(new)
@@ -70,9 +69,9 @@ def permissions(site: Site) -> dict[tuple[str, str], str]:
 
 
 def daemon(host: Container) -> tuple[int, str]:
-    """Return the pid and the interpreter of the host's server or agent."""
+    """Return the pid of the host's server or agent, and the interpreter of its virtual environment."""
     pid = int(host.shell(f"systemctl show -P MainPID {'coordd' if host.name in SERVERS else 'coordd-agent'}"))
-    return pid, host.shell(f"readlink /proc/{pid}/exe").strip()
+    return pid, host.shell(f"ps -ww -o args= -p {pid}").split()[0]
 
 
 def restart(host: Container) -> None:
@@ -87,13 +86,11 @@ def install(site: Site, build: str) -> None:
         before = daemon(host)
         apt(host, apt_install.replace("apt install", "apt install --yes --allow-downgrades"), build)
         assert daemon(host) == before
-        python = host.shell(f"ps -ww -o args= -p {before[0]}").split()[0]
-        assert host.shell(f"readlink -e {python}").strip() == before[1], "the running daemon keeps its build"
-        host.shell(f"{python} -c 'import coordd.server.main'")
+        host.shell(f"{before[1]} -c 'import coordd.server.main'")  # the running daemon keeps its build
         restart(host)
         pid, interpreter = daemon(host)
         assert host.shell("head -1 /usr/bin/coordd").strip().removeprefix("#!") in host.shell(f"ps -ww -o args= {pid}")
-        assert interpreter == (NEW_PYTHON if build == NEW else OLD_PYTHON)
+        assert interpreter != before[1]
         next_write(site)
     setup_guide.wait_for_voters(site.hosts["alpha"])
 
@@ -109,15 +106,15 @@ def test_host_without_the_new_python_keeps_the_last_release(site: Site) -> None:
     beta = site.hosts["beta"]
     state = "coordctl version; dpkg-query --show --showformat='${Status} ${Version}' coordd; ls /usr/lib/coordd/builds"
     before = daemon(beta), beta.shell(state)
-    assert f"at {NEW_PYTHON}, but that file does not exist" in apt(beta, f"! {ON_SERVER.splitlines()[0]}")
+    beta.shell(f"mv {PYTHON} {PYTHON}.away")
+    assert f"at {PYTHON}, but that file does not exist" in apt(beta, f"! {ON_SERVER.splitlines()[0]}")
+    beta.shell(f"mv {PYTHON}.away {PYTHON}")
     assert (daemon(beta), beta.shell(state)) == before
     beta.shell("systemctl restart coordd")
     setup_guide.wait_for_voters(site.hosts["alpha"])
 
 
 def test_upgrade_and_rollback_change_no_permission(site: Site) -> None:
-    for host in site.hosts.values():
-        copy_python(host.root)
     before = permissions(site)
     assert set(before.values()) == {"0", "4"}
     site.hosts["alpha"].shell("coordctl backup save before-upgrade.snap")
@@ -132,19 +129,19 @@ def test_finalized_cluster_has_every_write_and_survives_a_reboot(site: Site) -> 
     setup_guide.reboot(site.hosts)
 
 
-def switch(site: Site, commands: str, python: str) -> None:
-    """Switch each host with pip to another virtual environment. Fail unless its daemon then runs on that Python."""
+def switch(site: Site, commands: str, environment: str) -> None:
+    """Switch each host with pip to another virtual environment. Fail unless its daemon then runs from it."""
     for host in site.hosts.values():
         before = daemon(host)
         host.shell(f"{commands.strip()} || false")
         assert daemon(host) == before
         restart(host)
-        assert daemon(host)[1] == python
+        assert daemon(host)[1].startswith(f"{environment}/")
         next_write(site)
     setup_guide.wait_for_voters(site.hosts["alpha"])
 
 
-def test_installation_with_pip_moves_to_the_new_python_and_back(tmp_path: Path) -> None:
+def test_installation_with_pip_moves_to_a_new_environment_and_back(tmp_path: Path) -> None:
     with (
         installed.programs(tmp_path / "released", released.LAST_RELEASE) as programs,
         installed.installed_hosts(tmp_path / "hosts", programs, NUMBERS) as hosts,
@@ -152,22 +149,21 @@ def test_installation_with_pip_moves_to_the_new_python_and_back(tmp_path: Path) 
     ):
         site, (alpha, *others) = Site(tmp_path, programs, hosts, stack), hosts.values()
         set_up(site)
-        assert {daemon(host)[1] for host in hosts.values()} == {OLD_PYTHON}
         before = permissions(site)
 
         installed.prepare_upgrade(alpha)
         [environment] = alpha.root.glob("opt/coordd-*")
         for host in others:  # a copy takes less time than pip
             subprocess.run(["cp", "--archive", environment, host.root / "opt"], check=True)
-        switch(site, installed.SWITCH, NEW_PYTHON)
-        switch(site, installed.SWITCH_BACK, OLD_PYTHON)
+        switch(site, installed.SWITCH, f"/opt/{environment.name}")
+        switch(site, installed.SWITCH_BACK, "/opt/coordd")
         assert permissions(site) == before
-        switch(site, installed.SWITCH, NEW_PYTHON)
+        switch(site, installed.SWITCH, f"/opt/{environment.name}")
 
         alpha.shell("coordctl operator upgrade finalize")
         for host in hosts.values():
             host.shell(f"{installed.CLEAN_UP.strip()} || false")
-            assert OLD_PYTHON not in host.shell("for pid in $(pgrep -u coordd); do readlink /proc/$pid/exe; done; :")
+            assert "/opt/coordd/" not in host.shell("ps -ww -o args= -u coordd || :")
             host.shell("ls /opt/coordd/share/coordd/grafana.json")
         assert permissions(site) == before
         assert_no_write_or_answer_is_lost(site)

@@ -2,7 +2,7 @@
 start.
 
 The "next version" is this code with one more level, which introduces prefix deletion.
-Servers of 0.8.0 show what happens below the oldest served level.
+Servers of 0.9.0 show what happens below the oldest served level.
 """
 
 import subprocess
@@ -108,10 +108,10 @@ def test_upgrade_is_held_by_default_until_it_is_finalized(tmp_path: Path) -> Non
         assert levels(cluster) == [NEW]
 
 
-def start_0_8(cluster: ServerCluster, source: Path) -> dict[str, str]:
-    """Bootstrap a cluster of 0.8.0 with the key `a`, and return the environment that selects that version."""
+def start_0_9(cluster: ServerCluster, source: Path) -> dict[str, str]:
+    """Bootstrap a cluster of 0.9.0 with the key `a`, and return the environment that selects that version."""
     source.mkdir()
-    old = {"PYTHONPATH": unpack(source, "0.8.0")}
+    old = {"PYTHONPATH": unpack(source, "0.9.0")}
     for server in cluster.servers:
         server.environment = old
     cluster.start()
@@ -126,15 +126,15 @@ def old_coordctl(cluster: ServerCluster, old: dict[str, str], arguments: str) ->
 
 
 @pytest.mark.needs("history")
-def test_server_exits_beside_0_8_and_can_go_on_with_that_version(tmp_path: Path) -> None:
+def test_server_exits_beside_0_9_and_can_go_on_with_that_version(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster") as cluster:
-        old = start_0_8(cluster, tmp_path / "source")
+        old = start_0_9(cluster, tmp_path / "source")
         first, second, _ = cluster.servers
         assert first.stop() == 0
         first.environment = {}
         first.start()
         assert first.process.wait(2 * TIMEOUT_S) == UNSUPPORTED
-        assert "runs a version before 0.9" in first.log
+        assert "runs a version before 0.10" in first.log
         first.environment = old
         first.start()
         assert second.stop() == 0  # the quorum now needs the first server
@@ -143,27 +143,27 @@ def test_server_exits_beside_0_8_and_can_go_on_with_that_version(tmp_path: Path)
 
 
 @pytest.mark.needs("history")
-def test_coordctl_names_the_servers_of_0_8(tmp_path: Path) -> None:
+def test_coordctl_names_the_servers_of_0_9(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster") as cluster:
-        start_0_8(cluster, tmp_path / "source")
+        start_0_9(cluster, tmp_path / "source")
         status = ("operator", "upgrade", "status")
-        assert "before 0.9 runs on s1, s2, s3: upgrade" in run_coordctl(cluster, *status)
+        assert "before 0.10 runs on s1, s2, s3: upgrade" in run_coordctl(cluster, *status)
         peers = coordctl(cluster, "operator", "raft", "list-peers")
-        assert (peers.stdout.count("before 0.9"), peers.stderr) == (3, "")
+        assert (peers.stdout.count("before 0.10"), peers.stderr) == (3, "")
         first = cluster.servers[0]
         assert first.stop() == 0
-        first.environment = {"PYTHONPATH": unpack(tmp_path, "0.9.0")}
+        first.environment = {"PYTHONPATH": unpack(tmp_path, "0.10.0")}
         first.start()
-        wait_for(lambda: "before 0.9 runs on s2, s3: upgrade" in coordctl(cluster, *status).stdout, "the new status")
+        wait_for(lambda: "before 0.10 runs on s2, s3: upgrade" in coordctl(cluster, *status).stdout, "the new status")
         for arguments in ("upgrade finalize", "raft can-stop s1"):
             result = coordctl(cluster, "operator", *arguments.split())
-            assert (result.returncode > 0, "before 0.9" in result.stderr) == (True, True), result
+            assert (result.returncode > 0, "before 0.10" in result.stderr) == (True, True), result
 
 
 @pytest.mark.needs("history")
-def test_server_of_0_8_exits_if_it_returns_after_the_rise(tmp_path: Path) -> None:
+def test_server_of_0_9_exits_if_it_returns_after_the_rise(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "cluster") as cluster:
-        start_0_8(cluster, tmp_path / "source")
+        start_0_9(cluster, tmp_path / "source")
         *upgraded, late = cluster.servers
         for server in cluster.servers:
             server.kill()

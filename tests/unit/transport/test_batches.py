@@ -92,12 +92,6 @@ def test_every_message_of_a_refused_batch_is_reported(connection: Connection, ra
     assert connection.send_all([b"x"] * 100) == list(range(100))
 
 
-def test_server_echoes_the_offer_of_a_client_of_0_9(raw_client: Socket, server: ClientSocket) -> None:
-    raw_client.send(batches.OFFER)
-    wait_for(lambda: not server.receive(10, 1000) and readable(raw_client))
-    assert raw_client.recv() == batches.OFFER
-
-
 def test_client_that_sent_no_batch_gets_single_replies(raw_client: Socket, server: ClientSocket) -> None:
     raw_client.send(b"request")
     [(client, _)] = collect(lambda: server.receive(10, 1000))

@@ -15,8 +15,8 @@ confirmations of the other parties. Once enough parties are listed, each one tha
 and the last confirmation starts the next round. Every write is a compare-and-swap. Unlike a session,
 this needs no TTL during which a dead party would count, and no permission besides that for the key.
 
-Version 0.9 neither confirms nor keeps `confirmed`. A party that is missing there always counts, so
-rule 1 holds only for a round in which no party of that version has written.
+A key that was written before 0.10 has no `confirmed`. A party that is missing there always counts, so
+rule 1 holds only from the next round on.
 """
 
 import math

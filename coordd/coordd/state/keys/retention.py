@@ -117,10 +117,6 @@ def oldest_events(rows: Rows, before: int, max_bytes: int) -> OldestEvents:
     return OldestEvents(last, math.ceil(max(count / _DROPPED_AT_ONCE, min(size, max_bytes) / _DROPPED_BYTES)))
 
 
-def compacted_lifetime_ns(at: KeyHistoryRow) -> int:
-    return min(at.keep_ms * 10**6, _MINUTE_NS)
-
-
 def with_margin(keep_bytes: int) -> int:
     """Return the size that the history may reach without deletions. The margin makes cleanups less frequent."""
     return keep_bytes + keep_bytes // 8
@@ -146,7 +142,7 @@ def _is_oversized(rows: Rows, at: KeyHistoryRow) -> bool:
 
 def _lifetime_ns(rows: Rows, at: KeyHistoryRow, revision: Index) -> int:
     is_compacted = revision < at.compacted or (revision < at.begins and rows.feature_level >= levels.BULK_DELETION)
-    return compacted_lifetime_ns(at) if is_compacted else at.keep_ms * 10**6
+    return min(at.keep_ms * 10**6, _MINUTE_NS) if is_compacted else at.keep_ms * 10**6
 
 
 def _drop_old(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:

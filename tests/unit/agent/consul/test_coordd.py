@@ -32,7 +32,6 @@ from coordd.messages.command import (
 )
 from coordd.messages.metrics_history import Sample
 from coordd.messages.query import ListLocks
-from coordd.messages.timeline import Timeline
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from coordd_agent.consul.endpoint import Endpoint
@@ -302,16 +301,12 @@ async def test_timeline_is_filtered_paged_and_blocking(consul: ConsulApi) -> Non
     assert (await waiting).json["Rows"][0]["What"] == "warning"
 
 
-async def test_timeline_is_filtered_by_author(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timeline_is_filtered_by_author(consul: ConsulApi) -> None:
     await _report(consul, "passing")
     assert (await consul.put("/v1/catalog/register", {"Node": "n2", "Address": "10.0.0.2"})).status == 200
     (row,) = (await consul.get("/v1/coordd/timeline?by=anonymous&node=n2")).json["Rows"]
     assert (row["What"], row["By"], row["Accessor"]) == ("joined", "anonymous", "anonymous")
     assert (await consul.get("/v1/coordd/timeline?by=anonymous&node=n1")).json["Rows"] == []
-    monkeypatch.setattr("coordd.state.events.timeline.Timeline", lambda *fields: Timeline(*fields[:3]))  # as 0.9
-    response = await consul.get("/v1/coordd/timeline?by=anonymous")
-    assert response.status >= 400
-    assert "needs feature level 18" in response.text
 
 
 @for_each("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "by=", "by=a&lock=", "key=app/"])

@@ -401,7 +401,6 @@ async def test_lock_names_its_grant_again_after_status_429(
         "full reserve": connection_limit_reply(),
         "rate limit": plain(429, "rate limit exceeded, try again later or against a different server"),
     }
-    assert "X-Coordd-Reserve" in refusals["full reserve"].headers, "clients of 0.9 need this header"
     answer = consul.application.answer
     named: list[bool] = []
 

@@ -355,7 +355,6 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: in
         await eventually(lambda: len(server) == 16)
         refusal = await talk(server)
         assert refusal.startswith(b"HTTP/1.1 429 ")
-        assert b"X-Coordd-Reserve: 1" in refusal
         for _, writer in others:
             writer.close()
         await eventually(lambda: not len(server))

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages import levels
 from coordd.messages.client import Error
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.peer import HeartbeatResponse, RaftMessage
@@ -24,12 +23,11 @@ pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 type SetVolumes = Callable[..., None]
-UNCAPPED, CAPPED = levels.HISTORY_ALLOWANCE_CAP - 1, int(levels.HISTORY_ALLOWANCE_CAP)
 
 
-@pytest.fixture(params=[UNCAPPED, CAPPED])
-def server(request: pytest.FixtureRequest, make_server: MakeServer) -> RequestHarness:
-    return make_server(level=request.param)
+@pytest.fixture
+def server(make_server: MakeServer) -> RequestHarness:
+    return make_server()
 
 
 @pytest.fixture
@@ -124,7 +122,7 @@ def test_explicit_size_is_refused_even_if_it_equals_the_default(
     set_volumes(192)
     server.write_all(SetHistory(is_explicit=True))
     assert history(server).keep_bytes == 64 * MIB
-    assert fitted(SetHistory(is_explicit=True), 0, server.node.machine) == SetHistory(), "0.9 can't read the field"
+    assert fitted(SetHistory(is_explicit=True), 0, server.node.machine) == SetHistory(), "the log has no such field"
 
 
 def test_token_without_permission_learns_no_volume_size(server: RequestHarness, set_volumes: SetVolumes) -> None:
@@ -133,7 +131,6 @@ def test_token_without_permission_learns_no_volume_size(server: RequestHarness, 
     assert expect(Error, server.request(write(SetHistory(keep_bytes=33 * MIB)))).code == "denied"
 
 
-@pytest.mark.parametrize("server", [CAPPED], indirect=True)
 @pytest.mark.parametrize("keep_mib", [2, 8])
 def test_churn_keeps_the_history_within_its_share_until_the_volume_grows(
     server: RequestHarness, set_volumes: SetVolumes, keep_mib: int
@@ -152,7 +149,6 @@ def test_churn_keeps_the_history_within_its_share_until_the_volume_grows(
     assert history(server).begins == begins
 
 
-@pytest.mark.parametrize("server", [CAPPED], indirect=True)
 def test_full_disks_end_the_allowance_at_once(
     server: RequestHarness, set_volumes: SetVolumes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,31 +160,6 @@ def test_full_disks_end_the_allowance_at_once(
     fill_disk(server, monkeypatch)
     server.advance(1)
     assert 1.5 < history(server).bytes / MIB <= 2.25
-
-
-@pytest.mark.parametrize("server", [UNCAPPED], indirect=True)
-@pytest.mark.parametrize(("is_short", "max_mib"), [(False, 9), (True, 2.25)])
-def test_allowance_is_trimmed_after_70_s_while_the_upgrade_is_held(
-    server: RequestHarness,
-    set_volumes: SetVolumes,
-    monkeypatch: pytest.MonkeyPatch,
-    is_short: bool,
-    max_mib: float,
-) -> None:
-    set_volumes(24)
-    start_minute(server)
-    server.write_all(SetHistory(True, 3_600_000, 2 * MIB))
-    churn(server, 14)
-    if is_short:
-        fill_disk(server, monkeypatch)
-    server.advance(69)
-    assert history(server).bytes > 14 * MIB
-    server.advance(2)
-    assert max_mib - 4.5 < history(server).bytes / MIB <= max_mib
-    assert (history(server).keep_ms, history(server).keep_bytes) == (3_600_000, 2 * MIB)
-    before = server.last_index
-    server.advance(2)
-    assert server.last_index <= before + 1, "only a note of the clock may follow"
 
 
 @pytest.mark.parametrize("other_entries", [0, 1])
@@ -203,18 +174,6 @@ def test_one_large_deletion_causes_no_endless_cleanups(
     before = server.last_index
     server.advance(2)
     assert server.last_index <= before + 1, "only a note of the clock may follow"
-
-
-@pytest.mark.parametrize("server", [UNCAPPED], indirect=True)
-def test_trim_spares_the_newest_events(server: RequestHarness, set_volumes: SetVolumes) -> None:
-    set_volumes(24)
-    server.write_all(SetHistory())
-    churn(server, 1)
-    server.advance(71)
-    first = history(server).revision + 1
-    churn(server, 10)
-    server.advance(0.5)
-    assert history(server).begins == first
 
 
 @pytest.mark.parametrize("volume", [0, 1400])

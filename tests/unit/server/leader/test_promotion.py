@@ -1,17 +1,14 @@
 """Tests an operator's promotion of learners and standbys."""
 
-import math
-
 import msgspec
 import pytest
 
 from coordd.errors import ConflictError
 from coordd.messages.autopilot import Autopilot
-from coordd.messages.client import HealthRequest, Ok, PromoteServerRequest, TransferRequest
+from coordd.messages.client import Ok, PromoteServerRequest, TransferRequest
 from coordd.raft.events import ChangeRequested, RemoveServers, ReplaceVoter
 from coordd.server.leader.autopilot import Server
 from coordd.server.leader.promotion import require_lasting
-from coordd.server.rpc.replies import ForwardedConnection, Waiter
 from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import RequestHarness, code, member, request_and_wait, run_until, text
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
@@ -169,12 +166,6 @@ def test_swap_within_a_zone_lasts(leader: RequestHarness) -> None:
 
 def test_refused_transfer_to_a_standby_names_the_command(leader: RequestHarness) -> None:
     assert "`coordctl operator raft promote s4 --replaces VOTER`" in text(leader.request(TransferRequest("s4")))
-
-
-def test_leader_confirms_the_probe_of_coordctl_0_9(leader: RequestHarness) -> None:
-    probe, forwarded = HealthRequest(probes_promotion=True), ForwardedConnection(leader.peers[0], b"c", lambda *_: True)
-    assert leader.request(probe) == Ok()
-    assert leader.operator.handle(probe, Waiter(forwarded, 1, math.inf), leader.now) == Ok()
 
 
 @pytest.mark.parametrize(("zones", "warns"), [("aabcc", True), ("abcaa", False), ("aabbb", False)])
