@@ -1,4 +1,4 @@
-"""A link with a limited bandwidth between a client and several servers."""
+"""Links with a limited bandwidth or a delay between a client and its servers."""
 
 import asyncio
 from collections.abc import Iterable
@@ -28,3 +28,18 @@ class SlowLink:
                 self.carried_bytes += len(packet)
                 writer.write(packet)
                 await writer.drain()
+
+
+def delay(link: Link, seconds: float) -> None:
+    """Delay each direction of the connections that this relay accepts from now on."""
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        def deliver(packet: bytes) -> None:
+            if not writer.is_closing():
+                writer.write(packet)
+
+        with suppress(OSError):
+            while packet := await reader.read(_PACKET_BYTES):
+                asyncio.get_running_loop().call_later(seconds, deliver, packet)
+
+    link._forward = forward

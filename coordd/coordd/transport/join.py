@@ -5,11 +5,9 @@ Its key pair is derived from the secret (`ClusterSecret`), so the handshake fail
 with different secrets. Each caller has its own key pair.
 """
 
-import zmq
-
-from coordd.transport.clients import ClientSocket
+from coordd.transport.clients import ClientSocket, open_router
 from coordd.transport.security import Gate, KeyPair
-from coordd.transport.sockets import Context, Socket, open_socket, set_io_thread
+from coordd.transport.sockets import Context, Socket
 
 _QUEUE = 16
 _REPORT_S = 60.0
@@ -25,10 +23,7 @@ class JoinSocket(ClientSocket):
     @classmethod
     def open(cls, context: Context, pair: KeyPair, bind_address: str, gate: Gate, max_bytes: int) -> JoinSocket:
         """Listen on a numeric address. Port 0 takes a free port. Raises: InUseError, ConfigError."""
-        router = open_socket(context, zmq.ROUTER, queue=_QUEUE, max_bytes=max_bytes)
-        router.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        set_io_thread(router, context, servers=False)
-        socket = cls(router)
+        socket = cls(open_router(context, _QUEUE, max_bytes))
         socket._listen(pair, bind_address, gate, "join")
         return socket
 

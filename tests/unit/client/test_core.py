@@ -8,6 +8,7 @@ import pytest
 
 from coordd.client.protocol.calls import Call, Policy, policy_of
 from coordd.client.protocol.core import MAX_CALLS, OWN_CALLS, ClientCore
+from coordd.client.protocol.exchange import Send
 from coordd.client.protocol.sequencing import MAX_WINDOW
 from coordd.client.protocol.servers import ServerList
 from coordd.client.protocol.subscriptions import CREDIT, Subscription
@@ -915,6 +916,8 @@ class JoinPorts(CoreHarness):
         super().__init__("m1", "m2", "m3", connect=False)
         self.reported = dict.fromkeys(("m1", "m2", "m3"), "old")
         self.members = {"old": 3, "new": 3, "odd": 1}
+        self.round_trip = 0.0
+        self._in_flight: list[tuple[float, Send, Servers]] = []
         for address in self.reported:
             self.core.connected(address, self.now)
         self.run(1)
@@ -925,7 +928,9 @@ class JoinPorts(CoreHarness):
             for send in self.list_requests():
                 if name := self.reported.get(send.server, ""):
                     rows = tuple(row(f"{name}{n}", "key", leader=n == 0) for n in range(self.members[name]))
-                    self.reply_to(send, Servers(name, "test", rows, 5))
+                    self._in_flight.append((self.now + self.round_trip, send, Servers(name, "test", rows, 5)))
+            while self._in_flight and self._in_flight[0][0] <= self.now:
+                self.reply_to(*self._in_flight.pop(0)[1:])
             self.tick(0.1)
         return self.core.servers.cluster_id
 
@@ -939,8 +944,10 @@ def test_remembered_cluster_is_not_left_for_a_single_foreign_server() -> None:
     assert harness.run(60) == "new"
 
 
-def test_client_follows_a_rebootstrapped_cluster() -> None:
+@pytest.mark.parametrize("round_trip", [0, 1.2, 4])
+def test_client_follows_a_rebootstrapped_cluster(round_trip: float) -> None:
     harness = JoinPorts()
+    harness.round_trip = round_trip
     harness.reported |= dict.fromkeys(("m1", "m2"), "new")
     harness.reported["m3"] = ""
     assert harness.run(60) == "new"
