@@ -36,12 +36,14 @@ class QueuingClient(AsyncClient):
         self.queued: dict[str, tuple[int, int, float]] = {}
 
     async def ask[T](self, ask: ClientRequest[T]) -> T:
+        command = command_decoder.decode(ask.body.command) if isinstance(ask.body, WriteRequest) else None
+        if not isinstance(command, AcquireLocks):
+            return await super().ask(ask)
+        is_first = command.session not in self.queued
+        first, *_ = self.queued.setdefault(command.session, (0, 0, clock()))
         reply = await super().ask(ask)
-        if isinstance(reply, AcquiredLocks) and isinstance(ask.body, WriteRequest):
-            command = command_decoder.decode(ask.body.command)
-            assert isinstance(command, AcquireLocks)
-            first, *_ = self.queued.get(command.session, (reply.index,))
-            self.queued[command.session] = first, reply.index, clock()
+        assert isinstance(reply, AcquiredLocks)
+        self.queued[command.session] = reply.index if is_first else first, reply.index, clock()
         return reply
 
 

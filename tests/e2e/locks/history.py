@@ -25,7 +25,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="claim"):
     since: float
     until: float
     first_index: int = 0
-    """The index of this session's first lock request."""
+    """The index of this session's first lock request, or 0 if that was not answered and may have been queued."""
     queued: int = 0
     """The index of the granted request. It differs from `first_index` for an upgrade, which may overtake waiters."""
     queued_at: float = 0.0
