@@ -102,8 +102,10 @@ async def _start(arguments: Sequence[str], program: _Program) -> tuple[asyncio.S
             stderr=write_end,
             start_new_session=True,
         )
-    except BaseException:
+    except BaseException as error:
         pipe.close()
+        if isinstance(error, OSError):  # uvloop does not name the program
+            raise OSError(error.errno, f"can't run {arguments[0]}: {error.strerror}") from error
         raise
     finally:
         os.close(write_end)

@@ -296,9 +296,10 @@ async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) 
 
 
 @pytest.mark.processes
-async def test_missing_script_raises() -> None:
-    with pytest.raises(FileNotFoundError):
-        await script(CheckSpec(script=("/no/such/program",)), NETWORK)
+@pytest.mark.parametrize(("program", "kind"), [("/no/such/program", FileNotFoundError), (os.devnull, PermissionError)])
+def test_script_that_cannot_start_is_named(program: str, kind: type[OSError]) -> None:
+    with pytest.raises(kind, match=f"can't run {program}: "):
+        uvloop.run(script(CheckSpec(script=(program,)), NETWORK))
 
 
 @pytest.mark.processes
