@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 from coordd.errors import ConfigError
@@ -20,6 +20,9 @@ _MAX_FILES = 5000
 """The event loop waits while the files are examined."""
 _MAX_AGE_S = 10.0
 """How long `problem` reuses a result, since any client may request the agent's metrics."""
+_SAME_CHANGE_NS = range(-15 * 10**6, 10**9)
+"""How much later than its directory a file changes when it is created or renamed, and then written.
+The kernel may give either of them the time of its last tick."""
 _MAX_SHOWN = 300
 """Characters for a path or an error, so that a reply to a reload has room for the advice."""
 
@@ -50,8 +53,8 @@ class ConsulPaths:
                 return {}
             paths = [path for path in _read_paths(list_file) if not self._is_read(path)]
             migrated_at = list_file.stat().st_mtime_ns
-            times = islice((item for path in paths for item in _modification_times(path)), _MAX_FILES)
-            changed = next((path for path, modified_at in times if modified_at > migrated_at), None)
+            times = islice((item for path in paths for item in _change_times(path)), _MAX_FILES)
+            changed = next((path for path, changed_at in times if changed_at > migrated_at), None)
         except (ConfigError, OSError) as error:
             reason = _shortened(str(error).removeprefix(f"{list_file}: "))
             return {str(list_file): f"{reason}; correct or delete this list of Consul's paths"}
@@ -60,7 +63,7 @@ class ConsulPaths:
         reason = (
             "has changed since the migration, but the agent does not read Consul's files: move services and checks to"
             f" {self._services_dir or 'a directory that services_dir names'}, and then run"
-            f" `{shell_command('touch {}', list_file)}`"
+            f" `{shell_command('touch {}', list_file)}`, or delete that list if Consul's files are no longer used"
         )
         return {_shortened(str(changed)): reason}
 
@@ -83,23 +86,31 @@ def _read_paths(file: Path) -> list[Path]:
     return [Path(line) for line in lines]
 
 
-def _modification_times(path: Path) -> Iterator[tuple[Path, int]]:
-    """Yield the files that Consul would read at a path, with their times. Raises: OSError."""
+def _change_times(path: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the files that Consul would read at a path, with their times. Raises: OSError.
+
+    Only a directory's time shows a deletion. So the directory comes last, unless another kind of
+    file explains its time, as a renewed certificate does."""
+    directory = path.parent if path.suffix in _SUFFIXES and not any(_visible_time(path)) else path
     try:
-        with os.scandir(path) as entries:
-            files = sorted(path / entry.name for entry in islice(entries, _MAX_FILES) if entry.name.endswith(_SUFFIXES))
+        with os.scandir(directory) as entries:
+            children = sorted(directory / entry.name for entry in islice(entries, _MAX_FILES))
     except FileNotFoundError:
         return
     except NotADirectoryError, PermissionError:
-        files = [path]
-    for file in files:
-        yield from _visible_time(file)
+        children = []
+    read = [child for child in children if child.name.endswith(_SUFFIXES) and directory == path]
+    yield from chain.from_iterable(map(_visible_time, read))
+    others = chain.from_iterable(map(_visible_time, set(children).difference(read)))
+    for shown, changed_at in _visible_time(directory):
+        if not any(other_at - changed_at in _SAME_CHANGE_NS for _, other_at in others):
+            yield shown, changed_at
 
 
 def _visible_time(path: Path) -> Iterator[tuple[Path, int]]:
     """Yield the time of a path that exists, or else of the directory that the agent's user may not enter."""
     try:
-        yield path, path.stat().st_mtime_ns
+        yield path, path.stat().st_ctime_ns  # `cp -p` and package managers keep the modification time
     except FileNotFoundError, NotADirectoryError:
         return
     except PermissionError:

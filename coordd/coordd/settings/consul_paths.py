@@ -2,7 +2,7 @@
 
 It is in the directory of the agent's configuration file. Each line is the absolute path of one of
 Consul's `-config-dir` or `-config-file` arguments, or a comment that begins with `#`. The agent
-reports Consul's files that were modified after this file.
+reports Consul's files that were changed or deleted after this file.
 """
 
 import os

@@ -310,6 +310,7 @@ def test_change_to_consuls_files_fails_each_reload_but_not_the_start(agent: Agen
     done = coordctl(agent.cluster, "reload", agent=agent)
     assert (done.returncode, str(changed) in done.stderr, str(agent.services_dir) in done.stderr) == (1, True, True)
     changed.rename(agent.services_dir / changed.name)
+    listed.touch()
     done = coordctl(agent.cluster, "reload", agent=agent)
     assert (done.returncode, done.stderr, problem()) == (0, "", "")
 
