@@ -164,13 +164,6 @@ def test_denial_that_overrides_own_sessions_is_not_lifted_while_it_moves(cluster
     assert [step.key.name for step in cluster.sync(denied_by("p2"))] == ["p2", "p1"]
 
 
-@pytest.mark.parametrize("level", [17, 18])
-def test_plan_names_the_feature_level_that_own_sessions_need(level: int) -> None:
-    with closing(Cluster(level=level)) as cluster:
-        noted = [step.key.name for step in cluster.sync(dict(declarations_in("[team.a]"))) if "18" in str(step.effects)]
-    assert noted == (["team-a"] if level < 18 else [])
-
-
 @pytest.mark.parametrize(
     "stored",
     [

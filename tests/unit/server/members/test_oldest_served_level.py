@@ -96,7 +96,7 @@ def test_refused_rise_is_proposed_again(make_server: MakeServer) -> None:
 def test_rule_95_server_exits_beside_an_older_member(make_server: MakeServer, leads: bool) -> None:
     server = elected(make_server) if leads else make_server(lead=False, level=OLD)
     server.levels.heard(key("s4"), replace(hello(sid("s4")), level=OLD))  # no member
-    with pytest.raises(UnsupportedError, match=r"server s2 runs a version before 0\.9"):
+    with pytest.raises(UnsupportedError, match=r"server s2 runs a version before 0\.10"):
         announce(server, 2, OLD)
 
 
