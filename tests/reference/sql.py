@@ -22,7 +22,7 @@ _CONVENTIONS = """\
   `key_versions` and `version_epochs`.
 - Rows have no order without `ORDER BY`.
 - If a result has more than 1,000 rows, the command prints that many and exits with 1. With
-  `--rows N`, it prints up to N rows and exits with 0.
+  `--rows N`, it prints up to N rows and exits with 0. With `--csv`, it prints all rows by default.
 - A table rounds floating-point numbers to six digits. CSV and JSON have all digits.
 - A later version may add tables, but never changes a table's columns. Tables named `restored_…` are
   the work area of a restore.

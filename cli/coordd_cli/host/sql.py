@@ -41,7 +41,8 @@ def sql(
     rows: Annotated[
         int | None,
         typer.Option(
-            min=1, help=f"Maximum number of rows to print. If omitted, more than {_DEFAULT_ROWS} is an error."
+            min=1,
+            help=f"Maximum number of rows to print. If omitted, more than {_DEFAULT_ROWS} is an error, except with --csv.",
         ),
     ] = None,
     within: Annotated[int, duration("Query timeout.", default="10s", is_maximum=True)] = 10_000,
@@ -62,14 +63,15 @@ def sql(
         if query is None:
             call.render.rows(opened.tables(), ["name", "rows", "columns"])
             return
-        result, more = opened.query(query, seconds=within / 1000, rows=rows or _DEFAULT_ROWS)
+        max_rows = rows or (sys.maxsize if as_csv else _DEFAULT_ROWS)
+        result, more = opened.query(query, seconds=within / 1000, rows=max_rows)
     if as_csv:
         _print_csv(result)
     elif result or call.render.json:
         call.render.rows(result, list(result[0]) if result else [], keep_order=True)
     if more and rows is None:
         raise CoorddError(
-            f"the output is incomplete: there are more than {_DEFAULT_ROWS} rows; give --rows, or a LIMIT"
+            f"the output is incomplete: there are more than {_DEFAULT_ROWS} rows; give --rows, --csv or a LIMIT"
         )
     if more:
         call.render.note(f"there are more than {rows} rows: raise --rows, or add a LIMIT")

@@ -172,7 +172,8 @@ def test_time_and_rows_are_limited(cluster: ServerCluster) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT "
     assert "longer than 0.2 s" in sql(cluster, f"{endless} count(*) FROM n", "--within", "200ms", status=124)
     assert len(json.loads(sql(cluster, f"{endless} x FROM n", "--rows", "5", "--output", "json"))) == 5
-    assert "incomplete" in sql(cluster, f"{endless} x FROM n", "--csv", status=1)
+    assert "incomplete" in sql(cluster, f"{endless} x FROM n", status=1)
+    assert len(sql(cluster, f"{endless} x FROM n LIMIT 2500", "--csv").splitlines()) == 1 + 2500
     assert len(json.loads(sql(cluster, f"{endless} x FROM n LIMIT 1000", "--output", "json"))) == 1000
 
 
