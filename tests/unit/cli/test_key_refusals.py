@@ -35,6 +35,13 @@ def test_put_of_a_missing_file_is_refused(cli: Cli, server: SmallCluster, tmp_pa
     assert cli("kv", "get", "tls/cert") == value
 
 
+@pytest.mark.parametrize("value", ["@cert.pem", "@-", "-"])
+def test_txn_needs_quotes_around_a_value_that_put_would_read(cli: Cli, server: SmallCluster, value: str) -> None:
+    assert "in quotes" in refusal(cli, server, "txn", "put a 1", f"put k {value}")
+    cli("txn", f'put k "{value}"', f"put {value} -1", f"get {value}")
+    assert cli("kv", "get", "k") == value
+
+
 @pytest.mark.parametrize(("prefix", "left"), [("", []), ("/", ["a"]), ("//", ["/registry/a", "a"])])
 def test_deletion_of_an_empty_prefix_requires_yes(cli: Cli, server: SmallCluster, prefix: str, left: list[str]) -> None:
     put(server, "a", "/registry/a")

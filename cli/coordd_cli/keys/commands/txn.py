@@ -54,7 +54,8 @@ def transact(
       deregister NODE/ID                    a service
 
     If a condition does not hold, nothing has changed (exit code 1). Quotes around a word hold it together, as in a shell;
-    any other word is taken as it is: put config {"limit":5}.
+    any other word is taken as it is: put config {"limit":5}. Unlike `kv put`, a step reads no file, so a VALUE that is -
+    or begins with @ needs quotes.
     """
     lines = steps or [line for line in re.split("[\r\n]", read_text("-")) if line.strip()]
     if not lines:
@@ -173,6 +174,11 @@ def _words(line: str) -> list[str]:
         if word[0] not in "\"'":
             if _ESCAPED.search(word):
                 raise UsageError(f"{_named(line)}: put {_named(word)} in single quotes to keep its backslashes")
+            if len(words) == 2 and words[0] == "put" and (word == "-" or word.startswith("@")):
+                raise UsageError(
+                    f"{_named(line)}: a step can't read a file or standard input; use `coordctl kv put` for that, "
+                    f"or put {_named(word)} in quotes to store this text"
+                )
             words.append(word)
             continue
         words.append(_unquoted(word, line))
