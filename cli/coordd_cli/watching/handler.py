@@ -1,7 +1,8 @@
 """What `coordctl watch` and `coordctl template` do after a change: run a command, or print.
 
 Both commands run until they are ended, so a failure is reported and tried again. The command that
-they run ends together with coordctl.
+is running ends together with coordctl, and so do its descendants. A daemon that an earlier run has
+started keeps running.
 """
 
 import errno
@@ -16,6 +17,8 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+
+import psutil
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
@@ -93,47 +96,78 @@ def run_handler(
     """Run a command with this standard input, and return the error if it has failed. `meanwhile` is
     called regularly while it runs.
 
-    With a timeout the command gets a process group of its own, which is killed as a whole. Otherwise
-    it stays in coordctl's group, where it can use the terminal.
+    With a timeout the command gets a process group of its own, which also reveals its orphans.
+    Otherwise it stays in coordctl's group, where it can use the terminal.
     """
     try:
         process = child_command.start(arguments, stdin=subprocess.PIPE, process_group=0 if timeout_s else None)
     except OSError as error:
         return UsageError(f"{arguments[0]} can't be run: {error.strerror}")
-    deadline = time.monotonic() + (timeout_s or math.inf)
+    job, deadline = _Job(process, is_group=bool(timeout_s)), time.monotonic() + (timeout_s or math.inf)
     try:
         # After a timeout of its own, `communicate` would not send the rest of the document.
         waiter = threading.Thread(target=process.communicate, args=(document,), name="coordctl-command", daemon=True)
         waiter.start()
         while waiter.is_alive() and process.poll() is None and (left := deadline - time.monotonic()) > 0:
             waiter.join(min(left, _CHECK_S))
+            if waiter.is_alive():
+                job.scan()  # Ctrl-C may kill the command first, and its children then have another parent
             meanwhile()
     except BaseException:
-        _stop(process, is_group=bool(timeout_s))
+        if process.poll() != 0:  # a command that has succeeded may leave a daemon
+            job.stop()
         raise
     if waiter.is_alive() and time.monotonic() >= deadline:
-        _stop(process, is_group=True)
+        job.stop()
         return CoorddError(f"{arguments[0]} was killed after {timeout_s:g} s (--command-timeout)")
     return CoorddError(f"{arguments[0]} ended with {describe_exit(status)}") if (status := process.wait()) else None
 
 
-def _stop(process: subprocess.Popen[bytes], *, is_group: bool) -> None:
-    """Send SIGTERM, and SIGKILL to whatever is left after the grace period."""
+class _Job:
+    """A command and its descendants. With `is_group`, the command leads a process group."""
 
-    def send(number: int) -> bool:
-        has_exited = process.poll() is not None
+    def __init__(self, command: subprocess.Popen[bytes], *, is_group: bool) -> None:
+        self._command = command
+        self._is_group = is_group
+        self._descendants: list[psutil.Process] = []
+
+    def scan(self) -> None:
+        """Update the list of descendants. A known one stays in it after its parent has exited."""
+        descendants: dict[psutil.Process, None] = {}
+        if self._command.poll() is None:
+            with suppress(psutil.Error, OSError):  # there may be no /proc
+                descendants |= dict.fromkeys(psutil.Process(self._command.pid).children(recursive=True))
+        for orphan in self._descendants:
+            with suppress(psutil.Error):
+                if orphan not in descendants and orphan.is_running():
+                    descendants |= dict.fromkeys([orphan, *orphan.children(recursive=True)])
+        self._descendants = list(descendants)
+
+    def stop(self) -> None:
+        """Send SIGTERM, and SIGKILL to whatever is left after the grace period."""
+        deadline = time.monotonic() + _GRACE_S
+        try:
+            self._send(signal.SIGTERM)
+            while self._send(0) and time.monotonic() < deadline:
+                time.sleep(_EXIT_POLL_S)
+        finally:
+            if self._send(signal.SIGKILL):
+                with suppress(subprocess.TimeoutExpired):  # a process in uninterruptible sleep
+                    self._command.wait(_GRACE_S)
+
+    def _send(self, number: int) -> bool:
+        """Signal each process once, and return whether there was any. Parents come first, so that a
+        script does not go on to its next step."""
+        self.scan()
+        leader, is_sent = self._command.pid, False
         with suppress(ProcessLookupError, PermissionError):
-            if is_group or not has_exited:
-                os.kill(-process.pid if is_group else process.pid, number)
-                return True
-        return False
-
-    deadline = time.monotonic() + _GRACE_S
-    send(signal.SIGTERM)
-    try:
-        while send(0) and time.monotonic() < deadline:
-            time.sleep(_EXIT_POLL_S)
-    finally:
-        if send(signal.SIGKILL):
-            with suppress(subprocess.TimeoutExpired):  # a process in uninterruptible sleep
-                process.wait(_GRACE_S)
+            if self._is_group or self._command.poll() is None:
+                os.kill(-leader if self._is_group else leader, number)
+                is_sent = True
+        for process in self._descendants:
+            with suppress(psutil.Error, ProcessLookupError, PermissionError):
+                is_signalled = self._is_group and os.getpgid(process.pid) == leader
+                if not is_signalled and process.status() != psutil.STATUS_ZOMBIE:
+                    os.kill(process.pid, number)
+                    is_sent = True
+        return is_sent

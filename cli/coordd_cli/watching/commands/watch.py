@@ -67,7 +67,7 @@ def watch(
         int | None, typer.Option(help="With --changes: begin after this index, unless --state has a later one.", min=0)
     ] = None,
     command_timeout: Annotated[
-        int, duration("Kill the command and its process group after this time, and retry it.", default="none")
+        int, duration("Kill the command and its descendants after this time, and retry it.", default="none")
     ] = 0,
 ) -> None:
     """On the first run, every item counts as added. The command reads a JSON document from standard input: `index`,

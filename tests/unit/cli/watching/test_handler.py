@@ -36,6 +36,42 @@ def test_timeout_kills_children_that_ignore_sigterm(tmp_path: Path, monkeypatch:
     wait_for(lambda: has_exited(int(pid.read_text())), "the child's exit")
 
 
+@pytest.mark.parametrize("timeout_s", [0.0, 3600.0])
+@pytest.mark.parametrize("script", ["STEP; true", "setsid STEP & wait", "(trap '' TERM; STEP; true); true"])
+def test_stop_ends_the_descendants_of_the_running_command_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float, script: str
+) -> None:
+    def stop() -> None:
+        wait_for(lambda: step.exists() and step.read_text(), "the step")
+        raise SystemExit
+
+    monkeypatch.setattr(handler, "_GRACE_S", 0.1)
+    daemon, step = tmp_path / "daemon", tmp_path / "step"
+    assert handler.run_handler(["sh", "-c", f"sleep 100 & echo $! > {daemon}"], timeout_s=timeout_s) is None
+    script = script.replace("STEP", f"sh -c 'echo $$ > {step}; exec sleep 100'")
+    with pytest.raises(SystemExit):
+        handler.run_handler(["sh", "-c", script], timeout_s=timeout_s, meanwhile=stop)
+    wait_for(lambda: has_exited(int(step.read_text())), "the step's exit")
+    assert not has_exited(int(daemon.read_text()))
+    psutil.Process(int(daemon.read_text())).kill()
+
+
+def test_stop_ends_a_step_whose_shell_died_of_the_same_signal(tmp_path: Path) -> None:
+    def stop() -> None:
+        if pids.exists() and pids.read_text():
+            seen.append(True)
+        if len(seen) > 1:  # the handler has had a turn since the step began
+            shell = int(pids.read_text().split()[0])
+            psutil.Process(shell).terminate()
+            wait_for(lambda: has_exited(shell), "the shell's exit")
+            raise KeyboardInterrupt
+
+    pids, seen = tmp_path / "pids", list[bool]()
+    with pytest.raises(KeyboardInterrupt):
+        handler.run_handler(["sh", "-c", f"sleep 100 & echo $$ $! > {pids}; wait"], meanwhile=stop)
+    wait_for(lambda: has_exited(int(pids.read_text().split()[1])), "the step's exit")
+
+
 @pytest.mark.parametrize(("timeout_s", "is_own_group"), [(0.0, False), (TIMEOUT_S, True)])
 def test_slow_command_gets_all_input(monkeypatch: pytest.MonkeyPatch, timeout_s: float, is_own_group: bool) -> None:
     monkeypatch.setattr(handler, "_CHECK_S", 0.001)
