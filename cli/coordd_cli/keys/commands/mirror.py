@@ -1,6 +1,7 @@
 """The `coordctl kv` commands for mirrors: prefixes that are replicated from another datacenter."""
 
 import time
+from collections.abc import Iterator
 from typing import Annotated
 
 import typer
@@ -23,6 +24,7 @@ from coordd.processes.advice import shell_command
 from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.documents import text_or_base64
 from coordd_cli.core.render import shortened
+from coordd_cli.keys import siblings
 from coordd_cli.keys.commands.kv import app
 
 _HEADING = "Experimental"
@@ -40,6 +42,7 @@ def follow(
         bool, typer.Option("--delete-missing", help="Delete local keys that the source lacks, however many there are.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Allow a PREFIX that is empty or only slashes.")] = False,
+    with_siblings: siblings.WithSiblings = False,
 ) -> None:
     """Mirror a prefix from another datacenter, or resume a mirror that has stopped.
 
@@ -48,6 +51,8 @@ def follow(
     if not prefix.strip("/") and not yes:  # usually an unset shell variable
         scope = f"all keys that begin with {prefix}" if prefix else "ALL keys"
         raise UsageError(f"the prefix {prefix!r} would replace {scope}; give a longer prefix, or add --yes")
+    if not with_siblings and not call.link.read(ListCopies(prefix), Mirrors, "default").copies:
+        siblings.refuse(prefix, siblings.top_level(call.link, prefix))
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(mirror.returns for mirror in call.link.read(ListCopies(prefix), Mirrors).copies):
         promote = shell_command("coordctl kv promote {}", prefix)
@@ -157,19 +162,16 @@ def aside(
     call: Call,
     prefix: Copied,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the conflicts permanently.")] = False,
+    with_siblings: siblings.WithSiblings = False,
 ) -> None:
     """List conflicts: local writes that were replaced by the keys of the source datacenter."""
     if delete:
+        if not with_siblings:
+            siblings.refuse(prefix, (conflict.key for conflict in _conflicts(call, prefix)))
         while not call.link.write(ForgetAside(prefix), Done).ok:
             pass
         call.render.done(f"{prefix}: all conflicts are deleted", prefix=prefix)
         return
-    conflicts = list[ConflictingKey]()
-    page = call.link.read(ListAside(prefix), Conflicts)
-    while page.more and page.keys:
-        conflicts += page.keys
-        page = call.link.read(ListAside(prefix, page.keys[-1].key), Conflicts)
-    conflicts += page.keys
     rows = [
         {
             "key": conflict.key,
@@ -182,9 +184,17 @@ def aside(
             "flags": conflict.flags,
             "index": conflict.modify_index,
         }
-        for conflict in conflicts
+        for conflict in _conflicts(call, prefix)
     ]
     call.render.rows(rows, ["key", "value", "deleted", "index"])
+
+
+def _conflicts(call: Call, prefix: str) -> Iterator[ConflictingKey]:
+    page = call.link.read(ListAside(prefix), Conflicts)
+    while page.more and page.keys:
+        yield from page.keys
+        page = call.link.read(ListAside(prefix, page.keys[-1].key), Conflicts)
+    yield from page.keys
 
 
 def _done(call: Call, wanted: Command) -> None:
