@@ -16,6 +16,7 @@ from coordd_cli.core import grace_period, progress
 from coordd_cli.core.call import Call, UsageError, command
 from coordd_cli.core.parsing.command_groups import noun
 from coordd_cli.core.render import print_value, shortened
+from coordd_cli.keys import siblings
 
 if TYPE_CHECKING:
     from coordd.backups.archive_file import Meta
@@ -185,6 +186,7 @@ def restore(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --prefix: show the difference, and change nothing.")
     ] = False,
+    with_siblings: siblings.WithSiblings = False,
     lower_indexes: LowerIndexes = False,
     yes: Yes = False,
 ) -> None:
@@ -198,8 +200,8 @@ def restore(
     from coordd_cli.keys.versions.cluster import known_prefixes
     from coordd_cli.keys.versions.retention import restore_notes
 
-    if dry_run and prefix is None:
-        raise UsageError("--dry-run requires --prefix; use '' for all keys")
+    if (dry_run or with_siblings) and prefix is None:
+        raise UsageError(f"{'--dry-run' if dry_run else '--with-siblings'} requires --prefix; use '' for all keys")
     if prefix is not None and not prefix.strip("/") and not (dry_run or yes):
         keys = "all keys that begin with a slash" if prefix else "all keys"
         raise UsageError(f"--prefix {prefix!r} resets {keys}: is a variable not set? To confirm it, add --yes")
@@ -209,7 +211,7 @@ def restore(
         if missing := archive.missing(prefix or ""):
             call.render.note(_partial_message(file, missing))
         if prefix is not None:
-            _restore_keys(call, archive, prefix, dry_run=dry_run)
+            _restore_keys(call, archive, prefix, dry_run=dry_run, with_siblings=with_siblings)
             return
         if grace_period.applies(yes=yes):
             access = ", tokens and policies" if archive.first.meta.access_control else ""
@@ -237,7 +239,7 @@ def _describe(backup: Backup) -> str:
     return f"the backup of {meta.cluster or 'a cluster'} from {_utc(meta.time)} (keys: {keys})"
 
 
-def _restore_keys(call: Call, backup: Backup, prefix: str, *, dry_run: bool) -> None:
+def _restore_keys(call: Call, backup: Backup, prefix: str, *, dry_run: bool, with_siblings: bool) -> None:
     from coordd.backups.archive_file import ArchivedKeyWithTtl
     from coordd_cli.backups.prefix import compare, put_back
     from coordd_cli.keys import expiring_keys
@@ -253,6 +255,8 @@ def _restore_keys(call: Call, backup: Backup, prefix: str, *, dry_run: bool) -> 
             rows = [{**row, **change.shown()} for row, change in zip(rows, changes, strict=True)]
         call.render.rows(rows, ["key", "change", "now", "then"])
         return
+    if not with_siblings:
+        siblings.refuse(prefix, (change.key for change in changes if change.kind in ("changed", "deleted")))
     new = [change.key for change in changes if change.kind == "new"]
     held = [change.key for change in changes if change.kind == "held" and change.then is not None]
     count = put_back(call.link, changes)
