@@ -6,7 +6,7 @@ import resource
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING
 
@@ -15,15 +15,16 @@ import typer
 from coordd.backoff import Backoff
 from coordd.client._sync.lock import release_or_log
 from coordd.client._sync.once import done_turns_of, mark_done
-from coordd.errors import AgentUnreachableError, CoorddError, LockLostError
+from coordd.errors import AgentUnreachableError, CoorddError, LockHeldError, LockLostError
+from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
 from coordd.processes.guarded import TERMINATING, not_ignored, restore_locale
 from coordd_cli.core.call import Call
 from coordd_cli.core.documents import described_session, described_user, semaphore_holders_hint
 from coordd_cli.core.signals import handled
-from coordd_cli.locks import outages
+from coordd_cli.locks import nesting, outages
 from coordd_cli.locks.session_watch import session_watched
-from coordd_cli.locks.supervisor import Supervisor
+from coordd_cli.locks.supervisor import Outcome, Supervisor
 
 if TYPE_CHECKING:
     from coordd.client import Lock
@@ -33,6 +34,8 @@ GRACE_SHARE = 0.15
 MAX_GRACE_S = 2.0
 """Upper bound of the grace period between SIGTERM and SIGKILL, which is otherwise `GRACE_SHARE` of
 the TTL. The period ends before another client can acquire the lock."""
+_COVERED_S = 365 * 86_400.0
+"""The deadline of a command whose locks are all held by enclosing commands, which enforce their own."""
 _MIN_RELEASE_S = 0.5
 _SILENT_S = 2.0
 _MAX_SILENCE_S = 60.0
@@ -53,8 +56,8 @@ class _CommandKilled(_Interrupted):
 
 def run_locked(
     call: Call,
-    name: str,
-    create: Callable[[float | None], Lock],
+    wanted: Sequence[WantedLock],
+    create: Callable[[Sequence[WantedLock], float | None], Lock],
     arguments: list[str],
     *,
     ttl: float,
@@ -62,8 +65,8 @@ def run_locked(
     once: str = "",
 ) -> int:
     """Wait for the lock, run the command, release the lock, and return the command's exit code.
-    `create` returns the lock, given what is left of `wait` once the agent is reached. `once` is the
-    `turn` of `run_once`.
+    `create` returns the lock, given the part of `wanted` that no enclosing command covers, and what
+    is left of `wait` once the agent is reached. `once` is the `turn` of `run_once`.
 
     Raises: LockLostError if the command was ended because the lock was lost, or could soon have
     been; NotRecordedError if the command has succeeded, but may run again.
@@ -72,19 +75,32 @@ def run_locked(
     is released. systemd counts that as a clean stop, and a shell leaves its loop. A signal during the
     wait gives the exit code 128 + number.
     """
+    name = wanted[0].name
     variables, grace = {**os.environ, "COORD_LOCK_NAME": name}, min(GRACE_SHARE * ttl, MAX_GRACE_S)
     restore_locale(variables)
     with handled(not_ignored(TERMINATING), _end_wait), outages.warnings_printed():
         try:
-            held = create(outages.connect(call, name, wait))
-            supervisor = Supervisor(arguments, variables, grace)
-            with supervisor:
+            outer, left = outages.connect(call, name, wait, lambda: nesting.outer_holds(call.link.client, wanted))
+            remaining = nesting.to_acquire(wanted, outer, wait)
+            outer_token = 0 if wanted[0] in remaining else outer[name].token
+            # Enclosing commands on all hosts may hold every slot of a semaphore, so don't wait forever.
+            outer_slot = outer.get(name) if wanted[0] in remaining and wait is None else None
+            held = create(remaining, 0.0 if outer_slot else left) if remaining else None
+            with Supervisor(
+                arguments, variables, grace, [nesting.marker(lock.name) for lock in remaining]
+            ) as supervisor:
+                if held is None:
+                    return _exit_code(supervisor.run(lambda: _COVERED_S, f"COORD_LOCK_TOKEN={outer_token}"))
                 try:
                     with _explained(call, held):
                         held.acquire()
                 except AgentUnreachableError as error:
                     raise outages.unreachable(name, wait, error) from None
-                return _run_and_release(call, held, supervisor, once, ttl)
+                except LockHeldError:
+                    if outer_slot:
+                        raise nesting.refusal(name, outer_slot, wait) from None
+                    raise
+                return _run_and_release(call, held, supervisor, once, ttl, outer_token)
         except _Interrupted as interrupt:
             _ignore_interrupts()
             if isinstance(interrupt, _CommandKilled):
@@ -93,7 +109,7 @@ def run_locked(
             raise typer.Exit(128 + interrupt.number) from None
 
 
-def _run_and_release(call: Call, held: Lock, supervisor: Supervisor, once: str, ttl: float) -> int:
+def _run_and_release(call: Call, held: Lock, supervisor: Supervisor, once: str, ttl: float, outer_token: int) -> int:
     survivors = why = ""
     try:
         done = done_turns_of(call.link.client, held) if once else ()
@@ -101,7 +117,8 @@ def _run_and_release(call: Call, held: Lock, supervisor: Supervisor, once: str, 
             call.render.note(f"{held.name}: {once} has been done")
             return 0
         with session_watched(call.link.client, held, ttl):
-            outcome = supervisor.run(lambda: held.left, f"COORD_LOCK_TOKEN={held.token}" if held.is_fenced else "")
+            variable = f"COORD_LOCK_TOKEN={outer_token or held.token}" if held.is_fenced else ""
+            outcome = supervisor.run(lambda: held.left, variable)
         survivors = outcome.survivors
         if once and not (outcome.status or outcome.lock_lost or survivors):
             if outcome.interrupts:
@@ -121,6 +138,12 @@ def _run_and_release(call: Call, held: Lock, supervisor: Supervisor, once: str, 
         )
     if outcome.lock_lost:
         raise LockLostError(f"lock {held.name!r} was lost or about to expire, so the command was ended: {why}")
+    return _exit_code(outcome)
+
+
+def _exit_code(outcome: Outcome) -> int:
+    if outcome.survivors:
+        raise CoorddError(f"these processes can't be killed: {outcome.survivors}")
     if outcome.status - 128 in outcome.interrupts:
         raise _CommandKilled(outcome.status - 128)
     return outcome.status

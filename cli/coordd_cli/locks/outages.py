@@ -5,7 +5,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client._sync.renewer import LOSS_MESSAGE
@@ -18,15 +18,16 @@ _MIN_WAIT_S = 0.001
 """A wait of 0 would report a held lock with another exit code."""
 
 
-def connect(call: Call, name: str, wait: float | None) -> float | None:
-    """Open `call.link`, retrying for `wait` seconds, and return what is left of them.
+def connect[T](call: Call, name: str, wait: float | None, first_step: Callable[[], T]) -> tuple[T, float | None]:
+    """Run the first step that uses `call.link`, retrying for `wait` seconds. Return its result, and
+    what is left of `wait`.
 
     `call.lasting_link` would not do, because it waits without a deadline.
     """
     deadline, backoff, has_failed = clock() + (wait or 0.0), Backoff(MIN_RETRY_S, MAX_RETRY_S), False
     while True:
         try:
-            _ = call.link
+            result = first_step()
         except TransportError as error:
             if wait and isinstance(error.__cause__, PermissionError):
                 raise
@@ -37,7 +38,7 @@ def connect(call: Call, name: str, wait: float | None) -> float | None:
             has_failed = True
             time.sleep(min(backoff.next_with_jitter(), left))
         else:
-            return max(round(deadline - clock(), 3), _MIN_WAIT_S) if has_failed else wait
+            return result, (max(round(deadline - clock(), 3), _MIN_WAIT_S) if has_failed else wait)
 
 
 def unreachable(name: str, wait: float | None, error: TransportError) -> Exception:

@@ -56,9 +56,13 @@ class Outcome:
 
 
 class Supervisor:
-    """Runs one command under one lock. Enter it before waiting for the lock, then call `run` once."""
+    """Runs one command under one lock. Enter it before waiting for the lock, then call `run` once.
+    `markers` show the command's descendants which locks are held (`nesting.py`)."""
 
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], grace: float) -> None:
+    def __init__(
+        self, arguments: Sequence[str], environment: Mapping[str, str], grace: float, markers: Sequence[str]
+    ) -> None:
+        self._markers = markers
         self._arguments = arguments
         self._environment = environment
         self._grace = grace
@@ -87,7 +91,7 @@ class Supervisor:
                 os.set_blocking(descriptor, False)
             options = [str(orders), str(reports), str(self._grace), " ".join(str(int(number)) for number in mask)]
             self._guard = subprocess.Popen(
-                [*_PYTHON, "-c", _FROM_BYTECODE, GUARD, "guard", *options, *self._arguments],
+                [*_PYTHON, *self._markers, "-c", _FROM_BYTECODE, GUARD, "guard", *options, *self._arguments],
                 env=self._environment,
                 pass_fds=[orders, reports, *_inherited_descriptors()],
             )

@@ -2,6 +2,7 @@
 
 import os
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,6 +10,7 @@ import typer
 
 from coordd.errors import DeniedError, NotFoundError
 from coordd.messages.keyspace import is_lease
+from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes.advice import shell_command
 from coordd.processes.platforms import require_linux
@@ -54,11 +56,12 @@ def elect(
 
     warn_if_consul_differs(call, name)
 
-    def create(left: float | None) -> Election:
+    def create(remaining: Sequence[WantedLock], left: float | None) -> Election:
         proclaimed, purpose = value or f"{socket.gethostname()}:{os.getpid()}", value[:512] or "leads"
         return call.link.client.election(name, proclaimed, ttl=ttl / 1000, wait=left, purpose=purpose)
 
-    status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=None if wait is None else wait / 1000)
+    wait_s = None if wait is None else wait / 1000
+    status = run_locked(call, [WantedLock(name)], create, arguments, ttl=ttl / 1000, wait=wait_s)
     if status:
         raise typer.Exit(status if pass_exit else 1)
 

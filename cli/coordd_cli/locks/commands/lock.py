@@ -9,6 +9,7 @@ A name such as `list` may be a verb or a lock. If the line has a `--`, the word 
 import posixpath
 import re
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
@@ -207,17 +208,17 @@ def run(
     warn_if_consul_differs(call, name, *(also or ()))
     purpose = purpose or (once or "")[:512]
 
-    def create(left: float | None) -> Lock:
+    def create(remaining: Sequence[WantedLock], left: float | None) -> Lock:
         if also:
-            wanted = [WantedLock(lock_name, shared) for lock_name in (name, *also)]
-            return call.link.client.locks(wanted, ttl=ttl / 1000, wait=left, purpose=purpose)
+            return call.link.client.locks(remaining, ttl=ttl / 1000, wait=left, purpose=purpose)
         return call.link.client.lock(
             name, ttl=ttl / 1000, wait=left, limit=limit, shared=shared, purpose=purpose, fenced=fenced
         )
 
+    wanted = [WantedLock(lock_name, shared, limit if limit > 1 else 0) for lock_name in (name, *(also or ()))]
     wait_s = None if wait is None else wait / 1000
     try:
-        status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or "")
+        status = run_locked(call, wanted, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or "")
     except (ConflictError, LockTakenError) as error:
         is_held = isinstance(error, LockTakenError) or error.reason == Conflict.LOCK_HELD.name
         if conflict_exit_code is None or not is_held:
@@ -321,7 +322,10 @@ def _refuse_semaphore(call: Call, name: str) -> None:
 @app.command("graph")
 @command
 def graph(call: Call, prefix: Prefix = "") -> None:
-    """Show the wait-for graph of locks. Exit code 1 if there is a deadlock."""
+    """Show the wait-for graph of locks. Exit code 1 if there is a deadlock.
+
+    The graph can't see a deadlock of nested `coordctl lock` commands, because each has its own session.
+    """
     wait_graph = call.link.read(GetLockGraph(prefix), LockGraph)
     sessions = {session.id: session.name or session.id for session in call.link.read(ListSessions(), Sessions).sessions}
     deadlocks = [[sessions.get(session, session) for session in circle] for circle in wait_graph.circles]
@@ -345,3 +349,5 @@ def graph(call: Call, prefix: Prefix = "") -> None:
         call.render.note(f"deadlock: they wait for each other: {', '.join(circle)}")
     if deadlocks:
         raise typer.Exit(1)
+    if rows:
+        call.render.note("the graph can't see a deadlock of nested `coordctl lock` commands; --also avoids one")
