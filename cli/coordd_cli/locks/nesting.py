@@ -27,6 +27,7 @@ from coordd_cli.core.call import UsageError
 
 if TYPE_CHECKING:
     from coordd.client import Client
+    from coordd.client.http_client import HttpClient
 
 
 class OuterHold(NamedTuple):
@@ -43,7 +44,7 @@ def marker(name: str) -> str:
     return f"-Xheld={zlib.crc32(name.encode(errors='surrogateescape')):08x}"
 
 
-def outer_holds(client: Client, wanted: Sequence[WantedLock]) -> dict[str, OuterHold]:
+def outer_holds(client: Client | HttpClient, wanted: Sequence[WantedLock]) -> dict[str, OuterHold]:
     """Return the nested locks by name. Only a name that a guard has causes a request."""
     holds = {}
     for arguments, parent in _ancestors():
@@ -84,7 +85,7 @@ def _ancestors() -> Iterator[tuple[list[bytes], int]]:
             process = Path(f"/proc/{parent}")
 
 
-def _read_hold(client: Client, name: str, process: int) -> OuterHold | None:
+def _read_hold(client: Client | HttpClient, name: str, process: int) -> OuterHold | None:
     def read(query: ListLocks) -> Locks:
         return expect(client.read(query, consistency="default").value, Locks)
 

@@ -169,7 +169,7 @@ def _named(line: str) -> str:
 
 def _words(line: str) -> list[str]:
     """Split a step into words. Raises: UsageError."""
-    words = []
+    words: list[str] = []
     for word in (match[0] for match in _WORD.finditer(line)):
         if word[0] not in "\"'":
             if _ESCAPED.search(word):
