@@ -7,7 +7,7 @@ from contextlib import suppress
 from coordd.access.consul_rules import Translated
 from coordd.access.policy import with_acl_read
 from coordd.access.policy_text import fitted
-from coordd.access.rule_mistakes import LeadingSlashError, check_rules, ignored_note
+from coordd.access.rule_mistakes import LeadingSlashError, LiteralNameError, check_strictly, ignored_note
 from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.command import Done
@@ -20,14 +20,23 @@ _DERIVED_ID = re.compile(r"\w{8}-\w{4}-5\w{3}-\w{4}-\w{12}")
 """A policy of feature level 1 has a UUID of version 5, derived from its name. Later policies get random ones."""
 
 
-def refuse_mistakes(call: Call, translated: Translated, *, keep_slash: bool) -> None:
+def refuse_mistakes(call: Call, translated: Translated, *, keep_slash: bool, literal_names: bool) -> None:
     """Raises: InvalidError if a rule would not do what it says."""
     try:
-        check_rules(translated, keep_slash=keep_slash)
-    except LeadingSlashError as error:
-        raise InvalidError(f"{error.text}, or pass --keep-slash if the slash is part of the name") from error
+        check_strictly(translated, keep_slash=keep_slash, literal_names=literal_names)
+    except InvalidError as error:
+        raise InvalidError(with_option(error)) from error
     if note := ignored_note(translated):
         call.render.note(note)
+
+
+def with_option(error: InvalidError) -> str:
+    """Return the error's text, with the option that accepts the refused rule if there is one."""
+    if isinstance(error, LeadingSlashError):
+        return f"{error.text}, or pass --keep-slash if the slash is part of the name"
+    if isinstance(error, LiteralNameError):
+        return f"{error.text}, or pass --literal-names if you mean exactly this name"
+    return error.text
 
 
 def stored_policy(call: Call, name: str) -> PolicyInfo | None:

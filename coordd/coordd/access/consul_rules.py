@@ -59,12 +59,15 @@ class Translated(NamedTuple):
     """The ignored parts that Consul does not know either, or that a weaker repetition overrides."""
     unknown_denials: tuple[str, ...] = ()
     """The mistakes that are unknown words, and contain a denial."""
+    lost_restrictions: tuple[str, ...] = ()
+    """The other parts that are meant to restrict access, and don't."""
 
 
 class _Ignored(NamedTuple):
     name: str
     is_mistake: bool = False
     is_unknown_denial: bool = False
+    restricts: bool = False
 
 
 def translate_rules(text: str) -> Translated:
@@ -75,6 +78,7 @@ def translate_rules(text: str) -> Translated:
         raise InvalidError(f"{_FAILED}{error.text}") from None
     merged: dict[str, Any] = {}
     ignored: list[_Ignored] = []
+    nameless: list[str] = []
     for written, value in _document(text).items():
         part = written.lower()
         if part in WHOLES:
@@ -91,9 +95,11 @@ def translate_rules(text: str) -> Translated:
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
                 ignored += _ignored_fields(part, rule, level)
+                if name.lower() == "policy" and isinstance(rule, str) and level == "deny":
+                    nameless.append(f"{part} without a name")
                 names[name] = max(names[name], level, key=LEVELS.index) if name in names else level
         elif part.removesuffix("_prefix") in _CONSUL_TYPES:
-            ignored.append(_Ignored(written))
+            ignored.append(_Ignored(written, restricts="deny" in _strings_in(value)))
         else:
             ignored.append(_unknown(written, value))
     return Translated(
@@ -101,6 +107,7 @@ def translate_rules(text: str) -> Translated:
         tuple(dict.fromkeys(item.name for item in ignored)),
         tuple(dict.fromkeys(item.name for item in ignored if item.is_mistake)),
         tuple(dict.fromkeys(item.name for item in ignored if item.is_unknown_denial)),
+        tuple(dict.fromkeys((*(item.name for item in ignored if item.restricts), *nameless))),
     )
 
 
@@ -188,7 +195,7 @@ def _ignored_fields(part: str, rule: object, level: Level) -> Iterator[_Ignored]
     for field, value in rule.items() if isinstance(rule, dict) else ():
         word = field.lower()
         if word in _CONSUL_FIELDS:
-            yield _Ignored(f"{field} inside {part}")
+            yield _Ignored(f"{field} inside {part}", restricts=any(_strings_in(value)))
         elif word not in _RULE_FIELDS:  # a misplaced brace nests a rule in another
             yield _unknown(f"{field} inside {part}", value)
         elif word in seen or isinstance(value, Repeated):

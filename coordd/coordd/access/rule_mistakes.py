@@ -5,14 +5,18 @@ their meaning, so the state machine and the parsers never call them.
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from coordd.access.consul_rules import Translated
-from coordd.access.rules import LEVELS, RANGES, Level
+from coordd.access.rules import LEVELS, RANGES, RESOURCES, Level
 from coordd.errors import InvalidError
 
 _MAX_NAMES, _MAX_NAME_LENGTH = 8, 128
+_PATTERN = re.compile(r"\*|(?<![^/])\+(?![^/])|\$\{|\{\{")
+"""A wildcard, Vault's wildcard for one path segment, or the start of a template's variable."""
+_MAY_BE_UNNAMED = ("session", "query")
 
 
 class IneffectiveRuleError(InvalidError):
@@ -23,43 +27,108 @@ class LeadingSlashError(IneffectiveRuleError):
     """A rule restricts /a, but its author probably means the key a."""
 
 
+class LiteralNameError(IneffectiveRuleError):
+    """A rule matches its name literally, but its author probably means a pattern or a prefix."""
+
+
 def check_denials(translated: Translated) -> None:
     """Raise IneffectiveRuleError if a denial has an unknown type or a wildcard. Consul's API checks only this."""
     if translated.unknown_denials:
         names = _listed(translated.unknown_denials)
         raise IneffectiveRuleError(f"unknown rule types would deny nothing: {names}; correct or remove them")
-    _check_wildcards(translated.rules, ("deny",))
+    if mistake := next(_final_wildcards(json.loads(translated.rules), ("deny",)), None):
+        raise IneffectiveRuleError(mistake)
 
 
-def check_rules(translated: Translated, *, keep_slash: bool = False) -> None:
-    """Raise IneffectiveRuleError for any likely mistake. With `keep_slash`, a key's leading slash is none."""
-    if translated.mistakes:
-        names = _listed(translated.mistakes)
-        raise IneffectiveRuleError(f"unknown or overridden rules would have no effect: {names}; correct or remove them")
-    _check_wildcards(translated.rules, LEVELS)
+def check_rules(translated: Translated) -> None:
+    """Raise IneffectiveRuleError for an unknown or overridden rule, a final *, or a misleading slash.
+
+    A server checks its `[initial_acl]` so. A stricter check could stop a server whose settings have worked.
+    """
+    _check_words(translated)
+    if mistake := next(_final_wildcards(json.loads(translated.rules), LEVELS), None):
+        raise IneffectiveRuleError(mistake)
+    _check_slashes(json.loads(translated.rules))
+
+
+def check_strictly(
+    translated: Translated, *, keep_slash: bool = False, literal_names: bool = False, stored_rules: str = "{}"
+) -> None:
+    """Raise IneffectiveRuleError for any likely mistake, as coordctl does.
+
+    `keep_slash` accepts a key's leading slash. `literal_names` accepts all names that look like a pattern or a
+    prefix, and without it only those of `stored_rules` are accepted.
+    """
+    _check_words(translated)
+    if translated.lost_restrictions:
+        raise IneffectiveRuleError(
+            f"these rules would restrict nothing in coordd: {_listed(translated.lost_restrictions)}; "
+            'write each denial at the top level and with a name, as in key_prefix "a/" { policy = "deny" }, or remove it'
+        )
+    if not literal_names:
+        stored = set(_literal_names(stored_rules))
+        if mistake := next((text for text in _literal_names(translated.rules) if text not in stored), None):
+            raise LiteralNameError(mistake)
     if not keep_slash:
         _check_slashes(json.loads(translated.rules))
 
 
 def ignored_note(translated: Translated) -> str:
-    """Return a note on the parts that `check_rules` accepts and coordd ignores, or "" if there are none."""
+    """Return a note on the parts that these checks accept and coordd ignores, or "" if there are none."""
     return f"these rules have no effect in coordd: {_listed(translated.ignored)}" if translated.ignored else ""
 
 
-def _check_wildcards(rules: str, levels: Sequence[Level]) -> None:
-    """Refuse a name that ends in *, unless a prefix rule already does what the wildcard would."""
-    parts = json.loads(rules)
+def _check_words(translated: Translated) -> None:
+    if translated.mistakes:
+        names = _listed(translated.mistakes)
+        raise IneffectiveRuleError(f"unknown or overridden rules would have no effect: {names}; correct or remove them")
+
+
+def _named_rules(parts: Mapping[str, Any]) -> Iterator[tuple[str, str, Level, Mapping[str, Level]]]:
+    """Yield each rule's type, name and level, with the policy's prefix rules for the same resource."""
     for part, names in parts.items():
-        if part == RANGES or not isinstance(names, dict):
+        if part != RANGES and isinstance(names, dict):
+            prefixes = parts.get(_prefix_part(part), {})
+            yield from ((part, name, level, prefixes) for name, level in names.items())
+
+
+def _prefix_part(part: str) -> str:
+    return f"{part.removesuffix('_prefix')}_prefix"
+
+
+def _final_wildcards(parts: Mapping[str, Any], levels: Sequence[Level]) -> Iterator[str]:
+    """Describe each name that ends in *, unless a prefix rule already does what the wildcard would."""
+    for part, name, level, prefixes in _named_rules(parts):
+        prefix = name.rstrip("*")
+        if prefix != name and level in levels and prefixes.get(prefix) != level:
+            yield (
+                f'the * in {part} "{_shown(name)}" is not a wildcard; '
+                f'to match a prefix, write {_prefix_part(part)} "{_shown(prefix)}"'
+            )
+
+
+def _literal_names(rules: str) -> Iterator[str]:
+    """Describe each rule whose name matches literally, although it probably stands for other names.
+
+    Apart from a final *, only restrictions count: a denial, or a rule that makes a part of a writable prefix read-only.
+    """
+    parts = json.loads(rules)
+    yield from _final_wildcards(parts, LEVELS)
+    for part, name, level, prefixes in _named_rules(parts):
+        pattern = _PATTERN.search(name.rstrip("*"))
+        is_prefix = part in RESOURCES and (name.endswith("/") if name else part not in _MAY_BE_UNNAMED)
+        if level == "write" or not (pattern or is_prefix or name != name.strip()):
             continue
-        prefix_part = f"{part.removesuffix('_prefix')}_prefix"
-        for name, level in names.items():
-            prefix = name.rstrip("*")
-            if prefix != name and level in levels and parts.get(prefix_part, {}).get(prefix) != level:
-                raise IneffectiveRuleError(
-                    f'the * in {part} "{_shown(name)}" is not a wildcard; '
-                    f'to match a prefix, write {prefix_part} "{_shown(prefix)}"'
-                )
+        enclosing = next(_prefix_levels(prefixes, name[: pattern.start()] if pattern else name), None)
+        if level != "deny" and (enclosing != "write" or (name in prefixes and is_prefix)):
+            continue
+        rule = f'{part} "{_shown(name)}"'
+        if pattern:
+            yield f"the {pattern[0]} in {rule} matches only itself; write a rule for each name that you mean"
+        elif not is_prefix:
+            yield f"the name in {rule} begins or ends with white space; remove it"
+        elif enclosing != "deny":
+            yield f'{rule} matches only that exact name; to match a prefix, write {part}_prefix "{_shown(name)}"'
 
 
 def _check_slashes(parts: Mapping[str, Any]) -> None:

@@ -127,6 +127,10 @@ def test_put_adds_no_implied_permission_to_a_policy_of_the_first_level(server: S
         ("write", READ_ALL + ' key "pay/*" { policy = "deny" }', 'write key_prefix "pay/"'),
         ("write", 'service "web-*" { policy = "read" }', 'write service_prefix "web-"'),
         ("write", READ_ALL + ' key_prefix "/pay/" { policy = "deny" }', "--keep-slash"),
+        ("write", 'namespace "default" { key_prefix "pay/" { policy = "deny" } }', "namespace"),
+        ("write", '{"Partition_prefix": [{"": {"key": {"pay/pw": {"policy": "Deny"}}}}]}', "Partition_prefix"),
+        ("write", 'key "a" { policy = "write" sentinel { code = "main = rule { false }" } }', "sentinel inside key"),
+        ("write", 'key_prefix { policy = "deny" }', "key_prefix without a name"),
         ("put", '{"keys_prefix": {"pay/": "deny"}}', "keys_prefix"),
         ("put", '{"key_prefix": {"pay/*": "deny"}}', 'write key_prefix "pay/"'),
         ("put", '{"key": {"/pay/pw": "deny"}}', "--keep-slash"),
@@ -140,12 +144,23 @@ def test_rule_without_effect_is_refused(root: Cli, tmp_path: Path, verb: str, ru
     assert policy(root, "a") == before
 
 
+@pytest.mark.parametrize("verb", ["put", "write"])
+@pytest.mark.parametrize(
+    "rules", ['{"key_prefix": {"a/*/pw/": "deny"}}', '{"key": {"pay/": "deny"}}', '{"key": {"certs/*": "read"}}']
+)
+def test_name_that_matches_only_itself_needs_literal_names(root: Cli, verb: str, rules: str) -> None:
+    assert "--literal-names" in root("acl", "policy", verb, "a", rules, status=1)
+    assert policy(root, "a")["rules"] == "{}"
+    root("acl", "policy", verb, "a", rules, "--literal-names")
+    assert policy(root, "a")["rules"] == rules
+
+
 def test_blank_rules_are_refused(root: Cli) -> None:
     assert "is empty" in root("acl", "policy", "write", "a", " \n", status=2)
 
 
 def test_rule_type_of_consul_is_accepted_with_a_note(root: Cli) -> None:
-    assert "no effect in coordd: namespace" in root("acl", "policy", "write", "a", 'namespace "n" { policy = "deny" }')
+    assert "no effect in coordd: namespace" in root("acl", "policy", "write", "a", 'namespace "n" { policy = "read" }')
 
 
 @pytest.mark.parametrize("verb", ["put", "write"])

@@ -23,6 +23,7 @@ from coordd.messages.command import (
 from coordd.messages.query import ListPolicies, ListTokens, Policies, PolicyInfo, Tokens
 from coordd.processes.terminal import print_bytes
 from coordd_cli.access.commands import sso, sync
+from coordd_cli.access.commands.sync import KeepSlash, LiteralNames
 from coordd_cli.access.token_options import (
     AddedPolicies,
     AgentPolicies,
@@ -64,9 +65,6 @@ Out = Annotated[
     typer.Option("--out", help="Write the secret to this new file, mode 0600, instead of showing it."),
 ]
 PolicyDescription = Annotated[str | None, typer.Option(help="A human-readable description; unchanged if omitted.")]
-KeepSlash = Annotated[
-    bool, typer.Option("--keep-slash", help="Accept a rule that restricts /app/, and leaves app/ unrestricted.")
-]
 PolicyName = Annotated[str, typer.Argument(help="The policy's name.", autocompletion=completion.policies)]
 _NAME_OR_DESCRIPTION = "a named token has no description; give either --name or --description"
 
@@ -359,6 +357,7 @@ def put_policy(
     rules: Annotated[str, typer.Argument(help="Rules as JSON, @FILE with them, or - for standard input.")],
     description: PolicyDescription = None,
     keep_slash: KeepSlash = False,
+    literal_names: LiteralNames = False,
 ) -> None:
     """Create a policy or replace its rules, such as '{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}'.
 
@@ -373,7 +372,7 @@ def put_policy(
     except InvalidError as error:
         hint = "" if text.lstrip().startswith("{") else _file_hint(rules) or " (`policy write` takes Consul's HCL)"
         raise InvalidError(error.text + hint) from error
-    policies.refuse_mistakes(call, Translated(text), keep_slash=keep_slash)
+    policies.refuse_mistakes(call, Translated(text), keep_slash=keep_slash, literal_names=literal_names)
     old = policies.stored_policy(call, name)
     if description is None:
         description = old.description if old else ""
@@ -411,10 +410,11 @@ def write_policy(
         bool, typer.Option("--dry-run", help="Only show the permissions that each token would gain or lose.")
     ] = False,
     keep_slash: KeepSlash = False,
+    literal_names: LiteralNames = False,
 ) -> None:
     """Create a policy or replace its rules, such as 'key_prefix "app/" { policy = "write" }'.
 
-    A rule that would have no effect is refused, such as one with a misspelled type, or with a name that ends in *.
+    A rule that would have no effect is refused, such as one with a misspelled type, or a denial with a *.
     """
     from coordd.access.consul_rules import read_rules
     from coordd.access.explain import losses
@@ -425,7 +425,7 @@ def write_policy(
         translated = read_rules(text)
     except InvalidError as error:
         raise InvalidError(error.text + _file_hint(rules)) from error
-    policies.refuse_mistakes(call, translated, keep_slash=keep_slash)
+    policies.refuse_mistakes(call, translated, keep_slash=keep_slash, literal_names=literal_names)
     if dry_run:
         explained = call.link.read(ExplainTokens(compact=True, policy=name), ExplainedTokens)
         old = policies.stored_policy(call, name)

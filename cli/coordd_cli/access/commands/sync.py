@@ -20,6 +20,17 @@ if TYPE_CHECKING:
 
 _SIGNS = {"create": "+", "update": "~", "delete": "-"}
 
+KeepSlash = Annotated[
+    bool, typer.Option("--keep-slash", help="Accept a rule that restricts /app/, and leaves app/ unrestricted.")
+]
+LiteralNames = Annotated[
+    bool,
+    typer.Option(
+        "--literal-names",
+        help='Accept a rule that matches only its literal name, such as one with a *, or a denial of key "app/".',
+    ),
+]
+
 
 @command
 def sync(
@@ -34,9 +45,8 @@ def sync(
         Path | None,
         typer.Option(metavar="DIR", help="Write the secret of each new token to NAME.token in this directory."),
     ] = None,
-    keep_slash: Annotated[
-        bool, typer.Option("--keep-slash", help="Accept a rule that restricts /app/, and leaves app/ unrestricted.")
-    ] = False,
+    keep_slash: KeepSlash = False,
+    literal_names: LiteralNames = False,
 ) -> None:
     """Make policies, roles, named tokens and auth methods match a directory of TOML files.
 
@@ -57,7 +67,7 @@ def sync(
         caller.require("acl", "", "write")
     snapshot = cluster.read_snapshot(call)
     target = target_of(snapshot, source, prune=prune)
-    validate(snapshot, source, target, keep_slash=keep_slash)
+    validate(snapshot, source, target, keep_slash=keep_slash, literal_names=literal_names)
     steps = make_plan(snapshot, target, caller.accessor if own.enabled and caller.allows("acl", "", "write") else "")
     if files := SecretFiles(secrets) if secrets is not None else None:
         files.check(snapshot, cluster.new_tokens(steps))

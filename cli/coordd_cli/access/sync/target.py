@@ -16,10 +16,11 @@ from coordd.access.consul_rules import read_rules
 from coordd.access.login_validation import check_method, check_method_name, check_rule
 from coordd.access.logins import check_config
 from coordd.access.policy_text import fitted
-from coordd.access.rule_mistakes import LeadingSlashError, check_rules
+from coordd.access.rule_mistakes import check_strictly
 from coordd.errors import ConfigError, InvalidError
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.validation import name_refusal
+from coordd_cli.access.policies import with_option
 from coordd_cli.access.sync import teams
 from coordd_cli.access.sync.declarations import (
     MILLISECOND,
@@ -76,7 +77,9 @@ def _has_lost_only_its_text(snapshot: Snapshot, key: Key, table: Declaration) ->
         return False
 
 
-def validate(snapshot: Snapshot, source: Source, target: Target, *, keep_slash: bool = False) -> None:
+def validate(
+    snapshot: Snapshot, source: Source, target: Target, *, keep_slash: bool = False, literal_names: bool = False
+) -> None:
     """Raises: ConfigError, which names the file of an invalid declaration."""
     before, after = snapshot.objects, target.objects
     spellings = Counter((key.kind, key.name.lower()) for key in after)
@@ -88,14 +91,15 @@ def validate(snapshot: Snapshot, source: Source, target: Target, *, keep_slash: 
                 _check_name(key)
                 if spellings[key.kind, key.name.lower()] > 1:
                     raise InvalidError(f"another {key.kind} has this name in another case; spell both alike")
-            _check_declaration(key, before.get(key), after[key], keep_slash=keep_slash)
+            old, table = before.get(key), after[key]
+            if isinstance(table, Policy):
+                translated = read_rules(table.rules)
+                if not isinstance(old, Policy) or old.rules != table.rules:
+                    stored = snapshot.policies[key.name].rules if old else "{}"
+                    check_strictly(translated, keep_slash=keep_slash, literal_names=literal_names, stored_rules=stored)
+            _check_declaration(key, old, table)
         except InvalidError as error:
-            hint = (
-                ", or pass --keep-slash if the slash is part of the name"
-                if isinstance(error, LeadingSlashError)
-                else ""
-            )
-            raise ConfigError(f"{source.files[key]}: {key}: {error.text}{hint}") from error
+            raise ConfigError(f"{source.files[key]}: {key}: {with_option(error)}") from error
     for outer, inner in teams.overlaps(after):
         if new := [key for key in map(teams.hosts_key, (inner, outer)) if key in target.changed]:
             raise ConfigError(
@@ -143,13 +147,10 @@ def _check_name(key: Key) -> None:
         check_method_name(key.name)
 
 
-def _check_declaration(key: Key, old: Declaration | None, new: Declaration, *, keep_slash: bool) -> None:
+def _check_declaration(key: Key, old: Declaration | None, new: Declaration) -> None:
     if not isinstance(new, Token):
         _check_length("description", len(new.description), _MAX_DESCRIPTION)
     if isinstance(new, Policy):
-        translated = read_rules(new.rules)
-        if not isinstance(old, Policy) or old.rules != new.rules:
-            check_rules(translated, keep_slash=keep_slash)
         _check_length("datacenters", len(new.datacenters), _MAX_LIST)
         _check_names("datacenter", new.datacenters)
     elif isinstance(new, Role | Token):

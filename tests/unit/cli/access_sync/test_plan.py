@@ -188,6 +188,15 @@ def test_stored_lock_rule_gains_own_sessions_only_by_an_edit(cluster: Cluster, s
     assert "the policy gains session:write @own" in step.effects
 
 
+def test_stored_denial_of_a_literal_name_is_accepted_but_a_new_one_is_not(cluster: Cluster) -> None:
+    stored, key = 'key "dir/" { policy = "deny" } key "a/*/b" { policy = "deny" }', Key("policy", "p")
+    cluster.done(AclSetPolicy("id", "p", '{"key": {"a/*/b": "deny", "dir/": "deny"}}', stored))
+    assert not list(cluster.sync({key: Policy(stored)}))
+    assert list(cluster.sync({key: Policy(stored + ' key "c" { policy = "read" }')}))
+    with pytest.raises(ConfigError, match=r'a\.toml: policy p: .*"other/".*--literal-names'):
+        list(cluster.sync({key: Policy(stored + ' key "other/" { policy = "deny" }')}))
+
+
 def test_swapped_denials_are_refused_until_the_restricting_half_is_applied(cluster: Cluster) -> None:
     list(cluster.sync(denials("a", "c")))
     with pytest.raises(ConfigError, match=r"(?s)restricting half first.*policy p1: token t1.*policy p2"):
