@@ -36,7 +36,7 @@ from coordd.messages.acl import (
     AclStart,
     Grants,
 )
-from coordd.messages.acl_query import OwnToken
+from coordd.messages.acl_query import AuthMethods, ListAuthMethods, ListRoles, OwnToken, Roles
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.key_bytes import byte_range, spelled
 from coordd.messages.query import (
@@ -55,7 +55,7 @@ from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import INVALID, NO_USER, PRECONDITION, WRONG_PASSWORD, EtcdError
 from coordd_agent.etcd.keys import ALL, range_of
 from coordd_agent.etcd.method import Method
-from coordd_agent.etcd.passwords import Passwords, policy_of, role_names
+from coordd_agent.etcd.passwords import Passwords, policy_of, role_names, role_of
 from coordd_agent.etcd.protocol import value_of
 
 USER = "builtin/etcd-user"
@@ -143,8 +143,39 @@ async def _delete_bootstrap_token(caller: Caller) -> None:
 
 async def _disable(caller: Caller, request: Message) -> Message:
     if (config := await _acl_config(caller)).enabled:
+        (await caller.authorizer()).require("acl", "", "write")
+        if foreign := await _foreign_access(caller):
+            raise EtcdError(
+                PRECONDITION,
+                f"coordd: access control also protects Consul's API, and the {foreign} is not from etcd's users or "
+                "roles; remove it first, or run `coordctl acl default allow` to allow what no rule denies",
+            )
         await caller.write(AclConfigure(config.default, disabled=True))
     return await _auth_response(caller)
+
+
+async def _foreign_access(caller: Caller) -> str:
+    """Name something that grants or restricts access and was set up through another API, or return "".
+
+    Management tokens and the tokens of agents don't count, because a cluster for etcd's clients needs them too.
+    """
+    for policy in (await caller.read(ListPolicies(brief=True), Policies)).policies:
+        role = role_of(policy.name)
+        if not role or _has_foreign_rules(await _role(caller, role) if policy.digest else policy):
+            return f"policy {policy.name}"
+    if roles := [role for role in (await caller.read(ListRoles(), Roles)).roles if role.id != _MANAGEMENT]:
+        return f"role {roles[0].name}"
+    if methods := (await caller.read(ListAuthMethods(), AuthMethods)).methods:
+        return f"auth method {methods[0].name}"
+    for token in (await caller.read(ListTokens(), Tokens)).tokens:
+        if token.details.grants.services or token.details.grants.templates:
+            return f"token {token.accessor}"
+    return ""
+
+
+def _has_foreign_rules(policy: PolicyInfo) -> bool:
+    """Return whether a role's policy has rules that etcd's API neither writes nor shows."""
+    return any(part != RANGES and rules != _ANY_SESSION.get(part) for part, rules in json.loads(policy.rules).items())
 
 
 async def _status(caller: Caller, request: Message) -> Message:
@@ -423,6 +454,12 @@ async def _list_roles(caller: Caller, request: Message) -> Message:
 async def _delete_role(caller: Caller, request: Message) -> Message:
     await _protect_root(caller, request.role)
     role = await _role(caller, request.role)
+    if _has_foreign_rules(role):
+        raise EtcdError(
+            PRECONDITION,
+            f"coordd: the policy {role.name} has rules that etcd's API does not show; "
+            "review them with `coordctl acl policy read`, and delete the policy with `coordctl acl policy delete`",
+        )
     if request.role == ROOT:
         for name in [name for name, holder in (await _users(caller)).items() if role.name in _policies_of(holder)]:
             await _change_user(caller, name, _without_root)

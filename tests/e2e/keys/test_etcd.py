@@ -15,7 +15,7 @@ import grpc
 import pytest
 from msgspec import Raw
 
-from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken, Grants
+from coordd.messages.acl import AclConfigure, AclRemovePolicy, AclSetPolicy, AclSetToken, Grants
 from coordd.messages.client import Write, Written
 from coordd.messages.command import KvPut, encode
 from coordd.messages.keyspace import SetHistory
@@ -293,6 +293,8 @@ def test_auth_api_preserves_acl_settings_made_elsewhere(cluster: ServerCluster, 
             "only the permissions of the user's own role"
         )
 
+        client.write(AclRemovePolicy("first"))
+        client.write(AclRemovePolicy(policy.id))
         client.write(AclConfigure("allow"))
         api.ask("auth/disable", {}, root)
         assert not client.read(ResolveToken()).value.enabled

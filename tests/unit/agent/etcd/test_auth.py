@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from coordd.access.sealing import hash_of
-from coordd.messages.acl import AclSetToken
+from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.client import ReplyBody, Request
-from coordd.messages.command import RegisterClient
+from coordd.messages.command import Command, RegisterClient
 from coordd.messages.query import ListTokens, Tokens
 from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
@@ -166,6 +166,42 @@ async def test_root_role_grants_management_until_revoked_or_deleted(etcd: EtcdAp
     with pytest.raises(EtcdError, match="permission denied"):
         await etcd.call("UserList", bob)
     assert (await etcd.call("UserList", await etcd.login("root", "r"))).users
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        (AclSetPolicy("id", "app", '{"key": {"pw": "deny"}}'), "policy app"),
+        (AclSetPolicy("id", "etcd-operator", '{"key": {"pw": "deny"}}'), "policy etcd-operator"),
+        (AclSetRole("id", "readers", "", Grants(("builtin/global-read-only",))), "role readers"),
+        (AclSetToken("t", hash_of("t"), grants=Grants(services=(ServiceIdentity("web"),))), "token t"),
+    ],
+)
+async def test_auth_disable_is_refused_if_another_api_has_set_up_access(
+    etcd: EtcdApi, command: Command, name: str
+) -> None:
+    token = await enable_auth(etcd)
+    etcd.state.done(command)
+    with pytest.raises(EtcdError, match=name):
+        await etcd.call("AuthDisable", token)
+    assert (await etcd.call("AuthStatus")).enabled
+
+
+async def test_auth_disable_accepts_etcd_users_and_the_tokens_that_run_the_cluster(etcd: EtcdApi) -> None:
+    await add_user(etcd, "ann", "team/web", {"key": b"a"})
+    token = await enable_auth(etcd)
+    etcd.state.done(AclSetToken("admin", hash_of("admin"), management=True))
+    etcd.state.done(AclSetToken("h1", hash_of("h1"), grants=Grants(("builtin/agent",), (), (NodeIdentity("h1", ""),))))
+    await etcd.call("AuthDisable", token)
+    assert not (await etcd.call("AuthStatus")).enabled
+
+
+async def test_role_delete_keeps_a_policy_with_rules_that_etcd_does_not_show(etcd: EtcdApi) -> None:
+    token = await enable_auth(etcd)
+    etcd.state.done(AclSetPolicy("id", "etcd-operator", '{"key": {"pw": "deny"}}'))
+    with pytest.raises(EtcdError, match="coordctl acl policy"):
+        await etcd.call("RoleDelete", token, role="operator")
+    assert "operator" in (await etcd.call("RoleList", token)).roles
 
 
 async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: EtcdApi) -> None:
