@@ -191,7 +191,8 @@ def restore(
     """Replace the cluster's state with a backup, on all servers at once. All locks are lost.
 
     With --prefix, only keys are written: locks are kept, and so are keys created after the backup.
-    In a terminal, restoring the whole state first waits five seconds for Ctrl-C.
+    Restoring the whole state first names the deleted tokens that it revives, and in a terminal then waits five seconds
+    for Ctrl-C.
     """
     from coordd_cli.backups import transfers
     from coordd_cli.backups.coverage import warn_if_log_continues
@@ -211,6 +212,7 @@ def restore(
         if prefix is not None:
             _restore_keys(call, archive, prefix, dry_run=dry_run)
             return
+        revived = _announce_revival(call, archive)
         if grace_period.applies(yes=yes):
             access = ", tokens and policies" if archive.first.meta.access_control else ""
             state = f"the WHOLE state of {grace_period.target(call)} (keys, services, locks{access})"
@@ -219,7 +221,9 @@ def restore(
         before = known_prefixes(call.link) if versioned else ()
         lost_tokens = transfers.lost_backup_tokens(call.link, archive)
         index, left = transfers.restore(call.link, archive, lower_indexes=lower_indexes)
-    call.render.done(f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index)
+    call.render.done(
+        f"{_name(file)}: restored, index {index}", file=str(Path(file)), index=index, revived_tokens=revived
+    )
     for note in restore_notes(before, versioned):
         call.render.note(note)
     if lost_tokens:
@@ -229,6 +233,20 @@ def restore(
         )
     if left:
         call.render.note(f"these groups are not in the backup, and were left unchanged: {', '.join(left)}")
+
+
+def _announce_revival(call: Call, backup: Backup) -> list[str] | None:
+    """Name the access that a restore brings back. Return the revived tokens, or None if they are unknown."""
+    from coordd_cli.backups import transfers
+
+    try:
+        revival = transfers.revival(call.link, backup)
+    except CoorddError as error:  # a state that can't be read may be the reason for the restore
+        call.render.note(f"warning: can't find the tokens that the restore revives, so review all of them: {error}")
+        return None
+    for effect in revival.effects:
+        call.render.note(f"warning: the restore {effect}")
+    return revival.tokens
 
 
 def _describe(backup: Backup) -> str:
