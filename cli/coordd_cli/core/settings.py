@@ -13,8 +13,8 @@ Each setting is taken from the first of these places that names it:
 With COORD_IGNORE_FILES=true, neither file is read.
 
 Each source is checked separately, so that an error can name it. A file that does not exist is
-no error, but one that can't be read is. An empty environment variable counts as unset. Apart from
-reading the two files, `resolve` is pure.
+no error, but one that can't be read is. An empty environment variable counts as unset, and one
+whose name is almost a setting's is an error. Apart from reading the two files, `resolve` is pure.
 """
 
 import os
@@ -43,6 +43,7 @@ from coordd.settings.config import (
     table,
     without_quotes,
 )
+from coordd.settings.formats import DESTINATION_VARIABLES, check_client_variables
 
 if TYPE_CHECKING:
     from coordd.client.token_rotation import TokenRotation
@@ -65,6 +66,7 @@ _CONSUL_HTTPS = "CONSUL_HTTP_SSL"
 """Selects https for an address without a scheme."""
 _CONSUL_TENANTS = ("CONSUL_NAMESPACE", "CONSUL_PARTITION")
 _IGNORE_FILES = "COORD_IGNORE_FILES"
+_OTHER_VARIABLES = (_IGNORE_FILES, "COORD_BACKUP_NO_RECORD")
 _TLS_KEYS = ("http_ca_file", "http_ca_dir", "http_cert_file", "http_key_file", "http_server_name")
 _USER_RANK, _SYSTEM_RANK, _LOGIN_RANK = 2, 3, 5
 """The positions of the user's file, the system's file and a saved login among the sources."""
@@ -339,6 +341,7 @@ def default_agent_socket(environ: Mapping[str, str], system: Path = SYSTEM_SOCKE
 def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, system: Path) -> Resolved:
     """Merge the settings from all sources; `options` come from the command line. Raises:
     ConfigError."""
+    _check_variable_names(options, environ)
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     ranks: dict[str, int] = {}
@@ -353,6 +356,16 @@ def resolve(options: Mapping[str, Any], environ: Mapping[str, str], user: Path, 
 
 _SourceValues = dict[str, tuple[Any, str]]
 """The validated value and a description of its source, by setting."""
+
+
+def _check_variable_names(options: Mapping[str, Any], environ: Mapping[str, str]) -> None:
+    overridden = {PREFIX + key.upper() for key in options}
+    if not overridden.isdisjoint(DESTINATION_VARIABLES):
+        overridden.update(DESTINATION_VARIABLES)
+    if "token_file" in options:
+        overridden.add(f"{PREFIX}TOKEN")
+    known = (*(PREFIX + key.name.upper() for key in fields(CliSettings)), *_OTHER_VARIABLES)
+    check_client_variables(environ, known, overridden)
 
 
 def _options(options: Mapping[str, Any]) -> _SourceValues:

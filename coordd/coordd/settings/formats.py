@@ -1,10 +1,12 @@
-"""String formats for settings: addresses, names and keys."""
+"""String formats for settings: addresses, names and keys, and the names of environment variables."""
 
 import ipaddress
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
+
+from coordd.errors import ConfigError
 
 
 class Format(msgspec.Struct, frozen=True):
@@ -171,3 +173,56 @@ def without_quotes(text: str) -> str:
     quote = text[:1]
     is_quoted = len(text) > 1 and quote in "\"'" and text[-1] == quote and quote not in text[1:-1]
     return text[1:-1] if is_quoted else text
+
+
+# --- names of variables -------------------------------------------------------------------------------------------------
+
+_MAX_TYPOS = 2
+_SHORT_NAME = 6
+"""Names up to this length allow only one typo, because two would turn NAME into HOME, and EXPECT into EXEC."""
+_CLIENT = "COORD_"
+_AS_IN_CONSUL = {
+    "COORD_HTTP_ADDR": "COORD_HTTP",
+    "COORD_HTTP_ADDRESS": "COORD_HTTP",
+    "COORD_HTTP_TOKEN": "COORD_TOKEN",
+    "COORD_HTTP_TOKEN_FILE": "COORD_TOKEN_FILE",
+}
+"""The names that users of Consul guess, with the variables that they mean."""
+DESTINATION_VARIABLES = ("COORD_AGENT", "COORD_HTTP", "COORD_SERVERS")
+
+
+def check_client_variables(
+    environ: Mapping[str, str], known: Collection[str], overridden: Collection[str] = ()
+) -> None:
+    """Raise ConfigError if a variable is almost one of those that a client reads.
+
+    Such a variable is harmless if the right one has the same value, or is `overridden` by an argument.
+    """
+    for name in sorted(name for name in environ if name.startswith(_CLIENT) and name not in known and environ[name]):
+        typos = {variable: count_typos(name, variable, variable.removeprefix(_CLIENT)) for variable in known}
+        matches = sorted((count, variable) for variable, count in typos.items() if count is not None)
+        meant = matches[0][1] if matches else _AS_IN_CONSUL.get(name)
+        if meant and meant not in overridden and environ.get(meant) != environ[name]:
+            raise ConfigError(f"{name} is not a known setting: use {meant}, or unset it")
+
+
+def count_typos(name: str, variable: str, setting: str) -> int | None:
+    """Return the number of typos if `name` is almost `variable`, or else None. `setting` is the variable's name
+    without prefix and suffix."""
+    allowed = _MAX_TYPOS if len(setting) > _SHORT_NAME else 1
+    if abs(len(name) - len(variable)) <= allowed and (typos := _edit_distance(name.upper(), variable)) <= allowed:
+        return typos
+    return None
+
+
+def _edit_distance(first: str, second: str) -> int:
+    """Count the insertions, deletions, substitutions and swaps of neighbours between two strings."""
+    rows = [list(range(len(second) + 1))]
+    for i, left in enumerate(first, 1):
+        row = [i]
+        for j, right in enumerate(second, 1):
+            cost = min(rows[-1][j] + 1, row[-1] + 1, rows[-1][j - 1] + (left != right))
+            is_swap = i > 1 and j > 1 and (left, right) == (second[j - 2], first[i - 2])
+            row.append(min(cost, rows[-2][j - 2] + 1) if is_swap else cost)
+        rows.append(row)
+    return rows[-1][-1]

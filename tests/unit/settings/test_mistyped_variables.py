@@ -47,7 +47,7 @@ def test_mistyped_variable_is_refused(prefix: str, name: str, meant: str) -> Non
     [
         *("COORDD_VERSION", "COORDD_HOME", "COORDD_IMAGE", "COORDD_OPTS", "COORDD_USER", "COORDD_AGENT_VERSION"),
         *("COORDD_PORT", "COORDD_SERVICE_HOST", "COORDD_SERVERS_PORT", "COORDD_AGENT_PORT", "COORDD_AGENT_DNS_PORT"),
-        *("COORD_SERVERS", "COORD_DATA_DIR", "COORDD_SETTING_OF_A_LATER_RELEASE"),
+        *("COORD_SERVERS", "COORD_DATA_DIR", "COORDD_SETTING_OF_A_LATER_RELEASE", "COORDD_EXEC", "COORDD_EXPORT"),
     ],
 )
 def test_unrelated_variable_is_ignored(prefix: str, name: str) -> None:
