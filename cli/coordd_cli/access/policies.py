@@ -2,14 +2,22 @@
 
 import re
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 
+from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.access.consul_rules import Translated
 from coordd.access.policy import with_acl_read
 from coordd.access.policy_text import fitted
-from coordd.access.rule_mistakes import LeadingSlashError, LiteralNameError, check_strictly, ignored_note
+from coordd.access.rule_mistakes import (
+    LeadingSlashError,
+    LiteralNameError,
+    check_beside_management,
+    check_strictly,
+    ignored_note,
+)
 from coordd.errors import ConflictError, DeniedError, InvalidError
-from coordd.messages.acl import AclSetPolicy
+from coordd.messages.acl import AclSetPolicy, AclSetToken
 from coordd.messages.command import Done
 from coordd.messages.query import ListPolicies, Policies, PolicyInfo
 from coordd.processes.advice import shell_command
@@ -28,6 +36,15 @@ def refuse_mistakes(call: Call, translated: Translated, *, keep_slash: bool, lit
         raise InvalidError(with_option(error)) from error
     if note := ignored_note(translated):
         call.render.note(note)
+
+
+def refuse_ignored_denials(call: Call, token: AclSetToken, added: Iterable[str]) -> None:
+    """Raises: InvalidError if this is a management token, and a policy that it gains has a denial."""
+    if token.management or GLOBAL_MANAGEMENT in token.grants.policies:
+        with suppress(DeniedError):  # the write then names the permission that it needs
+            for name in filter(None, added):
+                for policy in call.link.read(ListPolicies(name), Policies, "default").policies:
+                    check_beside_management(policy.name, policy.rules)
 
 
 def with_option(error: InvalidError) -> str:

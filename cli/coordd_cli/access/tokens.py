@@ -15,6 +15,7 @@ from coordd.messages.command import Done
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd.processes.advice import command_line
 from coordd_cli.access.backup_policy import has_backup_mark
+from coordd_cli.access.policies import refuse_ignored_denials
 from coordd_cli.access.token_names import find_token, require_free_name
 from coordd_cli.core.call import Call, UsageError
 from coordd_cli.core.losses import OptionalReader
@@ -69,6 +70,7 @@ def update_token(call: Call, name_or_accessor: str, change: TokenChange) -> None
         old = _read(call, name_or_accessor)
         new = change.applied_to(old)
         _require_changeable(old, new, change)
+        refuse_ignored_denials(call, new, _without(change.added, _policies(old)))
         if change.name:
             require_free_name(call, change.name, old.accessor)
         warning = "" if new.management else lockout_warning(call, old)

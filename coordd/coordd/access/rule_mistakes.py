@@ -73,6 +73,16 @@ def check_strictly(
         _check_slashes(json.loads(translated.rules))
 
 
+def check_beside_management(policy: str, rules: str) -> None:
+    """Raise IneffectiveRuleError if a policy with these rules has a denial, which a management token ignores."""
+    parts = json.loads(rules).values()
+    if any(part == "deny" or (isinstance(part, dict) and "deny" in part.values()) for part in parts):
+        raise IneffectiveRuleError(
+            f"policy {policy} would deny nothing, because a management token may do everything; "
+            "replace management with a policy that grants what the token needs"
+        )
+
+
 def ignored_note(translated: Translated) -> str:
     """Return a note on the parts that these checks accept and coordd ignores, or "" if there are none."""
     return f"these rules have no effect in coordd: {_listed(translated.ignored)}" if translated.ignored else ""

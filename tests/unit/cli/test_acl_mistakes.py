@@ -70,6 +70,23 @@ def test_restriction_with_a_leading_slash_needs_keep_slash(server: SmallCluster,
     assert "warning" not in root("acl", "why", "t", "key:/prod/pw", "read", status=4)
 
 
+@pytest.mark.parametrize(
+    "command",
+    ["create --management --policy", "create --policy global-management --policy", "update root --add-policy"],
+)
+def test_denial_for_a_management_token_is_refused(server: SmallCluster, root: Cli, command: str) -> None:
+    server.seed(AclPutPolicy("denies", '{"key": {"pw": "deny"}}'))
+    server.seed(AclPutPolicy("grants", '{"key": {"deny": "read"}}'))
+    assert "policy denies would deny nothing" in root("acl", "token", *command.split(), "denies", status=1)
+    root("acl", "token", *command.split(), "grants")
+
+
+def test_token_with_a_denial_can_become_a_management_token(server: SmallCluster, root: Cli) -> None:
+    server.seed(AclPutPolicy("denies", '{"acl": "deny"}'))
+    server.seed(AclPutToken("t", hash_of("t"), ("denies",)))
+    root("acl", "token", "update", "t", "--management")
+
+
 def test_empty_name_is_refused(root: Cli) -> None:
     root("acl", "policy", "write", "p", "{}")
     root("acl", "why", "", "operator", "read", status=2)

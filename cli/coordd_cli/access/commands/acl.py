@@ -222,6 +222,7 @@ def create(
 ) -> None:
     """Create a token with the combined permissions of its policies, roles and identities."""
     from coordd.access.builtin import NAMED
+    from coordd_cli.access.policies import refuse_ignored_denials
     from coordd_cli.access.token_names import require_free_name
 
     if name and description:
@@ -234,6 +235,7 @@ def create(
     accessor, secret = _generate_token()
     description, method = (name, NAMED) if name else (description, "")
     new = AclSetToken(accessor, _hash(secret), description, management, grants, roles, expires=expires, method=method)
+    refuse_ignored_denials(call, new, grants.policies)
     write_token(call, new)
     _hand_over(call, accessor, secret, out)
     _note_if_access_control_is_off(call)

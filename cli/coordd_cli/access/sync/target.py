@@ -11,12 +11,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from coordd.access import sso
-from coordd.access.builtin import TEMPLATES, TOKEN_NAME_RULE, is_token_name
+from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, TOKEN_NAME_RULE, is_token_name
 from coordd.access.consul_rules import read_rules
 from coordd.access.login_validation import check_method, check_method_name, check_rule
 from coordd.access.logins import check_config
 from coordd.access.policy_text import fitted
-from coordd.access.rule_mistakes import check_strictly
+from coordd.access.rule_mistakes import check_beside_management, check_strictly
 from coordd.errors import ConfigError, InvalidError
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.validation import name_refusal
@@ -97,6 +97,10 @@ def validate(
                 if not isinstance(old, Policy) or old.rules != table.rules:
                     stored = snapshot.policies[key.name].rules if old else "{}"
                     check_strictly(translated, keep_slash=keep_slash, literal_names=literal_names, stored_rules=stored)
+            elif isinstance(table, Role | Token) and GLOBAL_MANAGEMENT in table.policies:
+                for link in sorted(set(links_of(table)).difference(links_of(old))):
+                    if isinstance(policy := after.get(link), Policy):
+                        check_beside_management(link.name, read_rules(policy.rules).rules)
             _check_declaration(key, old, table)
         except InvalidError as error:
             raise ConfigError(f"{source.files[key]}: {key}: {with_option(error)}") from error

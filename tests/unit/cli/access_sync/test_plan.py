@@ -197,6 +197,16 @@ def test_stored_denial_of_a_literal_name_is_accepted_but_a_new_one_is_not(cluste
         list(cluster.sync({key: Policy(stored + ' key "other/" { policy = "deny" }')}))
 
 
+@pytest.mark.parametrize("holder", [Token, Role])
+def test_denial_beside_management_is_refused(cluster: Cluster, holder: type[Token | Role]) -> None:
+    objects: dict[Key, Declaration] = {
+        Key("policy", "p"): Policy('key "pw" { policy = "deny" }'),
+        Key(holder.__name__.lower(), "admin"): holder(("global-management", "p")),
+    }
+    with pytest.raises(ConfigError, match="policy p would deny nothing"):
+        list(cluster.sync(objects))
+
+
 def test_swapped_denials_are_refused_until_the_restricting_half_is_applied(cluster: Cluster) -> None:
     list(cluster.sync(denials("a", "c")))
     with pytest.raises(ConfigError, match=r"(?s)restricting half first.*policy p1: token t1.*policy p2"):
