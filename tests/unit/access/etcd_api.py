@@ -121,6 +121,8 @@ async def _outcome(etcd: EtcdApi, name: str, token: str) -> Message | str:
             return "unimplemented"
         if error.code in (DENIED, UNAUTHENTICATED, NOT_FOUND) or _is_denial(error.text):
             return "no"
+        if name.endswith("/AuthDisable") and "policy" in error.text:
+            return "yes"  # the caller is authorized, but the policies of these tokens are no roles of etcd
         raise
     if hasattr(response, "header"):
         response.ClearField("header")

@@ -56,11 +56,11 @@ class Cluster(StateHarness):
         call.link.request.return_value = Servers("id", "dc1", ())
         return read_snapshot(call)
 
-    def sync(self, objects: dict[Key, Declaration], caller: str = "") -> Iterator[Step]:
+    def sync(self, objects: dict[Key, Declaration], caller: str = "", **options: bool) -> Iterator[Step]:
         """Yield each step after it has been applied."""
         snapshot, source = self.snapshot(), Source(objects, dict.fromkeys(objects, Path("a.toml")))
         target = target_of(snapshot, source, prune=True)
-        validate(snapshot, source, target)
+        validate(snapshot, source, target, **options)
         writes = Writes(snapshot, target.objects)
         for step in make_plan(snapshot, target, caller and accessor_of(caller)):
             assert all(self.done(command).ok for command in writes.commands(step.key, step.key.name))
@@ -123,7 +123,7 @@ def test_every_step_is_safe_and_a_second_plan_is_empty(seed: int) -> None:
         for _ in range(25):
             objects, before, index = random_objects(rng), cluster.allowed(), cluster.index
             try:
-                states = [cluster.allowed() for _ in cluster.sync(objects, "caller")]
+                states = [cluster.allowed() for _ in cluster.sync(objects, "caller", literal_names=True)]
             except ConfigError:
                 assert cluster.index == index
                 continue
