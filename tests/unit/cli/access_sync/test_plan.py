@@ -56,11 +56,11 @@ class Cluster(StateHarness):
         call.link.request.return_value = Servers("id", "dc1", ())
         return read_snapshot(call)
 
-    def sync(self, objects: dict[Key, Declaration], caller: str = "") -> Iterator[Step]:
+    def sync(self, objects: dict[Key, Declaration], caller: str = "", **options: bool) -> Iterator[Step]:
         """Yield each step after it has been applied."""
         snapshot, source = self.snapshot(), Source(objects, dict.fromkeys(objects, Path("a.toml")))
         target = target_of(snapshot, source, prune=True)
-        validate(snapshot, source, target)
+        validate(snapshot, source, target, **options)
         writes = Writes(snapshot, target.objects)
         for step in make_plan(snapshot, target, caller and accessor_of(caller)):
             assert all(self.done(command).ok for command in writes.commands(step.key, step.key.name))
@@ -123,7 +123,7 @@ def test_every_step_is_safe_and_a_second_plan_is_empty(seed: int) -> None:
         for _ in range(25):
             objects, before, index = random_objects(rng), cluster.allowed(), cluster.index
             try:
-                states = [cluster.allowed() for _ in cluster.sync(objects, "caller")]
+                states = [cluster.allowed() for _ in cluster.sync(objects, "caller", literal_names=True)]
             except ConfigError:
                 assert cluster.index == index
                 continue
@@ -179,6 +179,25 @@ def test_stored_lock_rule_gains_own_sessions_only_by_an_edit(cluster: Cluster, s
     assert not list(cluster.sync(dict(declarations_in(export))))
     (step,) = cluster.sync(dict(declarations_in(export + '\ndescription = "edited"')))
     assert "the policy gains session:write @own" in step.effects
+
+
+def test_stored_denial_of_a_literal_name_is_accepted_but_a_new_one_is_not(cluster: Cluster) -> None:
+    stored, key = 'key "dir/" { policy = "deny" } key "a/*/b" { policy = "deny" }', Key("policy", "p")
+    cluster.done(AclSetPolicy("id", "p", '{"key": {"a/*/b": "deny", "dir/": "deny"}}', stored))
+    assert not list(cluster.sync({key: Policy(stored)}))
+    assert list(cluster.sync({key: Policy(stored + ' key "c" { policy = "read" }')}))
+    with pytest.raises(ConfigError, match=r'a\.toml: policy p: .*"other/".*--literal-names'):
+        list(cluster.sync({key: Policy(stored + ' key "other/" { policy = "deny" }')}))
+
+
+@pytest.mark.parametrize("holder", [Token, Role])
+def test_denial_beside_management_is_refused(cluster: Cluster, holder: type[Token | Role]) -> None:
+    objects: dict[Key, Declaration] = {
+        Key("policy", "p"): Policy('key "pw" { policy = "deny" }'),
+        Key(holder.__name__.lower(), "admin"): holder(("global-management", "p")),
+    }
+    with pytest.raises(ConfigError, match="policy p would deny nothing"):
+        list(cluster.sync(objects))
 
 
 def test_swapped_denials_are_refused_until_the_restricting_half_is_applied(cluster: Cluster) -> None:
