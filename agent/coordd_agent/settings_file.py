@@ -16,7 +16,6 @@ from coordd.processes.file_access import exposure, is_file
 from coordd.settings.config import differences
 from coordd.settings.environment import AGENT, load_settings
 from coordd_agent.access.tokens import Tokens
-from coordd_agent.catalog.host import warn_of_wildcard
 from coordd_agent.catalog.locality import local_location
 from coordd_agent.checks.tls import require_usable
 from coordd_agent.cluster_client import first_servers
@@ -101,7 +100,6 @@ def configuration_errors(file: Path | None, with_files: bool = True) -> list[str
     are validated."""
     try:
         settings = load_settings(AgentSettings, file, AGENT)
-        warn_of_wildcard(settings.address)
         if not with_files:
             return []
         require_startable(settings, _seeds_if_readable)

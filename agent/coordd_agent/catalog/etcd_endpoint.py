@@ -15,12 +15,12 @@ from functools import cache
 from typing import NamedTuple
 
 from coordd.access.host_proofs import mark_of, proofs_of_host
+from coordd.messages.validation import is_unspecified
 from coordd.resolver.host_address import is_reachable
 from coordd.settings.formats import split_host_port
 from coordd_agent.settings import AgentSettings
 
 URL_FIELD, SCOPE_FIELD = "etcd_url", "etcd_scope"
-_ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104  compared, not bound
 
 
 class EtcdEndpoint(NamedTuple):
@@ -44,7 +44,7 @@ def etcd_endpoint(settings: AgentSettings, node_address: str) -> EtcdEndpoint:
     if not settings.etcd.address:
         return EtcdEndpoint()
     host, port = split_host_port(settings.etcd.advertise or settings.etcd.address)
-    if host in _ALL_ADDRESSES:
+    if is_unspecified(host):
         host = node_address
     scheme, transport = "http", "plain"
     if settings.etcd.tls:

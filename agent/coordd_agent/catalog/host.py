@@ -17,7 +17,6 @@ from coordd import limits
 from coordd.access.host_proofs import FIELD, mark_of
 from coordd.errors import CoorddError
 from coordd.messages.query import Catalog, ListNodes, NodeCatalog, Nodes
-from coordd.messages.validation import is_unspecified
 from coordd.resolver.host_address import current_host_address, is_reachable, source_towards
 from coordd.services.check_kinds import NODE_CHECK
 from coordd.services.server_instances import CONSUL_VERSION
@@ -113,18 +112,10 @@ async def _is_alive(cluster: ClusterClient, node: str) -> bool:
     return any((info.check.id, info.check.status) == (NODE_CHECK, "passing") for info in checks)
 
 
-def warn_of_wildcard(address: str) -> None:
-    if is_unspecified(address):
-        log.warning(
-            "address = %s: other hosts can't connect to a wildcard address; set it to this host's own IP", address
-        )
-
-
 def describe_node(settings: AgentSettings, address: str, node_id: str) -> LocalNode:
     """Return the description of this host. With a table [http] in the settings, it includes the
     tagged addresses and the metadata that Consul's clients expect."""
     tagged = settings.tagged_addresses
-    warn_of_wildcard(address)
     meta = settings.meta
     if settings.http is not None:
         meta = {"consul-network-segment": "", **meta}

@@ -1,6 +1,7 @@
 """The node that an agent registers: its metadata, address, network coordinate and reporting rate."""
 
 import asyncio
+import dataclasses
 import math
 import random
 from collections.abc import Mapping
@@ -19,7 +20,7 @@ from coordd.version import version
 from coordd_agent.catalog import host as module
 from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Heartbeats, Position
 from coordd_agent.catalog.host import Host, describe_node
-from coordd_agent.settings import AgentSettings, HttpSettings
+from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.settings import SERVERS
@@ -34,12 +35,13 @@ def test_node_without_http_has_only_configured_fields() -> None:
     assert node.later == {"agent_version": version()}
 
 
-@pytest.mark.parametrize(
-    ("address", "warned"), [("0.0.0.0", True), ("::", True), ("127.0.0.1", False), ("h1.example.com", False)]
-)
-def test_wildcard_address_is_not_a_host_address(address: str, warned: bool, caplog: pytest.LogCaptureFixture) -> None:
-    assert describe_node(AgentSettings(node="h1", servers=SERVERS), address, "id").address == address
-    assert ("can't connect to a wildcard address" in caplog.text) == warned
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::", "::0", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"])
+def test_wildcard_address_counts_as_unset(wildcard: str) -> None:
+    etcd = EtcdSettings(address=f"[{wildcard}]:2379" if ":" in wildcard else f"{wildcard}:2379")
+    unset = AgentSettings(node="h1", servers=SERVERS, http=HttpSettings(), etcd=etcd)
+    given = dataclasses.replace(unset, address=wildcard, tagged_addresses={"wan": wildcard, "lan_ipv6": wildcard})
+    assert Host(given, "id", ()).node == Host(unset, "id", ()).node
+    assert describe_node(given, "10.0.0.1", "id").later["etcd_url"] == "http://10.0.0.1:2379"
 
 
 @pytest.mark.parametrize(
