@@ -612,7 +612,7 @@ class InstanceTrace(Row, frozen=True):
     status: str
     answered: bool
     reason: str
-    """Why the instance is left out, or "" if it is returned."""
+    """Why the instance is left out. A returned instance has "", or a remark on its address."""
 
 
 class DnsTrace(Wire, frozen=True, tag="dt"):

@@ -17,14 +17,14 @@ from coordd.messages.client import ClusterHealth, Info, ReadResult, ServerInfo, 
 from coordd.messages.diagnosis import BACKUP_OVERDUE_S, advise_without_leader, explain_no_leader, problems_of, span
 from coordd.messages.node_check import AGENT_STOPPED, CONFLICT_CHECK, PROBLEM_CHECK, REFUSED_CHECK
 from coordd.messages.query import Checks, ListChecks, ListServices, ServiceNames
-from coordd.messages.results import MAX_REASON, CheckInfo, Trouble, Troubles
+from coordd.messages.results import MAX_REASON, CheckInfo, LoopbackUse, Trouble, Troubles
 from coordd.messages.server_health import CURRENT_S, Problem
 from coordd.types import server_name
 
 Level: TypeAlias = Literal["problem", "unknown", "note"]
 Kind: TypeAlias = Literal["cluster", "server", "node", "service", "agent", "backup"]
 
-UNHEALTHY = ListServices(troubles=True)
+UNHEALTHY = ListServices(troubles=True, loopback=True)
 MARKS = ListChecks(ids=(PROBLEM_CHECK, CONFLICT_CHECK, REFUSED_CHECK, drain.RECORD))
 TIMEOUT_S = 2.5
 """The deadline of all requests. Without a leader, a server never confirms a denial."""
@@ -234,6 +234,7 @@ def _catalog(replies: Replies, marks: Sequence[CheckInfo], now: float) -> Iterat
     yield from (_node(node, drains.get(node.name), now) for node in unhealthy.nodes)
     for service in sorted(unhealthy.services, key=lambda row: (row.serving > 0, row.serving == row.instances)):
         yield _service(service, now)
+    yield from map(_loopback, unhealthy.loopback)
 
 
 def _node(node: Trouble, drain_reason: str | None, now: float) -> Item:
@@ -255,6 +256,13 @@ def _service(service: Trouble, now: float) -> Item:
     text += _lasted(service, now) + (f" (maintenance: {service.reason})" if service.reason else "")
     is_planned = service.status == "maintenance" and service.serving > 0
     return Item("note" if is_planned else "problem", "service", service.name, text)
+
+
+def _loopback(use: LoopbackUse) -> Item:
+    """Return a note and not a problem, because a site may mean the address, as for a proxy on every host."""
+    others = f" (and {use.instances - 1} more)" if use.instances > 1 else ""
+    text = f"has the loopback address {use.address} on {use.node}{others}, so each client connects to its own host"
+    return Item("note", "service", use.service, text)
 
 
 def _lasted(row: Trouble, now: float) -> str:

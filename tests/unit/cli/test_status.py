@@ -12,7 +12,7 @@ from coordd.messages.client import ClusterHealth, GroupHealth, Info, ReadResult,
 from coordd.messages.command import CheckDefinition
 from coordd.messages.node_check import AGENT_STOPPED, CONFLICT_CHECK, PROBLEM_CHECK, REFUSED_CHECK
 from coordd.messages.query import Checks, ServiceNames
-from coordd.messages.results import CheckInfo, Trouble, Troubles
+from coordd.messages.results import CheckInfo, LoopbackUse, Trouble, Troubles
 from coordd.messages.status import MAX_ROWS, Replies, ServerReplies, diagnose
 from coordd.types import ServerId
 from coordd_cli.members.status import exit_code
@@ -95,6 +95,13 @@ CASES = {
     "service degraded": (service("warning", 1), 12, "problem service web"),
     "instance in maintenance": (service("maintenance", 1), 0, "note service web"),
     "all instances in maintenance": (service("maintenance", 0), 12, "problem service web"),
+    "loopback address": (
+        cluster()._replace(
+            unhealthy=ReadResult(1, ServiceNames((), Troubles(loopback=(LoopbackUse("web", "h1", "::1", 2),))))
+        ),
+        0,
+        "note service web",
+    ),
     **{check: (marked(check), 12, "problem agent h1") for check in (PROBLEM_CHECK, CONFLICT_CHECK, REFUSED_CHECK)},
     "a user's check with that id": (marked(PROBLEM_CHECK, "ttl"), 0, ""),
     "local agent": (cluster()._replace(local_node="h2", local_problem="text"), 12, "problem agent h2"),

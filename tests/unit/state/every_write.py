@@ -153,6 +153,7 @@ _VARIANTS: list[q.Query] = [
     q.ListServices((("rack", "1"),)),
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
+    q.ListServices(troubles=True, loopback=True),
     q.ListServices(counts=True),
     q.ListServices(health_of=("WEB", "db", "web")),
     q.ServiceHealth("WEB", times=True),

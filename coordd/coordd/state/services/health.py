@@ -13,8 +13,8 @@ from coordd.messages.durations import parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.node_check import ALIVE
 from coordd.messages.refusals import Invalid, Refused
-from coordd.messages.results import MAX_REASON, Trouble, Troubles, trouble_of
-from coordd.messages.validation import MAX_OUTPUT, check_refusal
+from coordd.messages.results import MAX_REASON, LoopbackUse, Trouble, Troubles, trouble_of
+from coordd.messages.validation import MAX_OUTPUT, check_refusal, is_loopback
 from coordd.state.access import visible
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING
@@ -190,6 +190,10 @@ _CONCERNED = f"""
         UNION SELECT name FROM services
         WHERE (node, id) IN (SELECT node, service_id FROM checks WHERE service_id <> '' AND {NOT_PASSING})
     ) ORDER BY +node, id"""  # noqa: S608  no input
+_MAY_BE_LOOPBACK = """
+    (VALUES ('0'), ('127.'), ('::'), ('LOCALHOST'), ('Localhost'), ('localhost')) AS start CROSS JOIN services
+    ON address <> '' AND address >= start.column1 AND address < start.column1 || char(127)"""
+"""The instances whose address begins like a loopback address. SQLite finds them in the index of addresses."""
 
 
 class _Check(NamedTuple):
@@ -240,6 +244,19 @@ def _bad_services(
             yield trouble_of(
                 name, list(map(_status, of_service)), reason, [clock(_since(checks)) for checks in of_service]
             )
+
+
+def loopback_uses(rows: Rows, authorizer: Authorizer) -> tuple[LoopbackUse, ...]:
+    """Return the readable services that have instances with a loopback address on nodes with another, by name."""
+    sees_all = visible.sees_all(authorizer, "node", "service")
+    source = visible.Sql(_MAY_BE_LOOPBACK) if sees_all else visible.instances(authorizer)
+    of_node = "SELECT nodes.address FROM nodes WHERE nodes.node = services.node"
+    statement = f"SELECT name, node, address, ({of_node}) FROM {source.text}"  # noqa: S608  no input
+    instances: dict[str, list[tuple[str, str]]] = {}
+    for name, node, address, node_address in rows.look(statement, source.values):
+        if address and is_loopback(address) and not is_loopback(node_address) and authorizer.sees(node, name):
+            instances.setdefault(name, []).append((node, address))
+    return tuple(LoopbackUse(name, *min(uses), len(uses)) for name, uses in sorted(instances.items()))
 
 
 def _status(checks: Iterable[_Check]) -> str:

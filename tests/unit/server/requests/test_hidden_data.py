@@ -81,6 +81,7 @@ VARIANTS: tuple[q.Query, ...] = (
     q.ListServices(),
     q.ListServices(node_meta=(("rack", "a"),)),
     q.ListServices(troubles=True),
+    q.ListServices(troubles=True, loopback=True),
     q.ListServices(counts=True),
     q.ListServices(health_of=("open", "hid0")),
     q.ListServices(instances=True),

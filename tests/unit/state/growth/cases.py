@@ -158,6 +158,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     Case(q.ListServices((("rack", "7"),)), "node metadata is stored as JSON"),
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
+    q.ListServices(troubles=True, loopback=True),
     q.ListServices(counts=True),
     q.ListServices(health_of=("service-7", "service-8")),
     q.ServiceHealth("service-7", times=True),

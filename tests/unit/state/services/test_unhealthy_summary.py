@@ -7,7 +7,8 @@ import pytest
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
-from coordd.messages.results import MAX_REASON, Trouble, Troubles, status_of, trouble_of
+from coordd.messages.results import MAX_REASON, LoopbackUse, Trouble, Troubles, status_of, trouble_of
+from coordd.messages.status import UNHEALTHY
 from coordd.state.queries import is_common
 from tests.support.seeds import seeded_rng
 from tests.support.state.harness import StateHarness, with_rules
@@ -112,3 +113,23 @@ def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance(stat
         state.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
     on_n2 = with_rules('{"service": {"web": "read"}, "node": {"n2": "read"}}')
     assert troubles(state, on_n2) == Troubles()
+
+
+def loopback_uses(state: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> tuple[LoopbackUse, ...]:
+    return state.get(ServiceNames, UNHEALTHY, authorizer).troubles.loopback
+
+
+@pytest.mark.parametrize(
+    "address", ["127.0.0.1", "127.0.1.1", "::1", "0:0:0:0:0:0:0:1", "::ffff:127.0.0.1", "localhost", "LOCALHOST."]
+)
+def test_loopback_address_is_listed_unless_its_node_has_one_too(state: StateHarness, address: str) -> None:
+    others = ("", "10.0.0.9", "::2", "127.example.com", "localhost.example.com", "169.254.0.1")
+    services = tuple(ServiceDefinition(f"db{number}", "db", address=other) for number, other in enumerate(others))
+    services += (ServiceDefinition("web", "web", address=address),)
+    for node, own in (("n0", "127.0.0.1"), ("n1", "10.0.0.1"), ("n2", "n2.example.com"), ("n3", "localhost")):
+        state.done(Register(node, own, services=services))
+    assert loopback_uses(state) == (LoopbackUse("web", "n1", address, 2),)
+    assert troubles(state) == Troubles()
+    on_n2 = with_rules('{"service_prefix": {"": "read"}, "node": {"n2": "read"}}')
+    assert loopback_uses(state, on_n2) == (LoopbackUse("web", "n2", address, 1),)
+    assert loopback_uses(state, with_rules('{"service": {"db": "read"}, "node_prefix": {"": "read"}}')) == ()
