@@ -191,7 +191,9 @@ class Resolution:
 
     def _answer_from_instances(self, selection: _Selection) -> DnsAnswer:
         if self.qtype == SRV:
-            return DnsAnswer(records=self._srv_records(selection), subset_ok=True)
+            # A proxy replaces its backends with each SRV answer, so a subset is not a complete answer.
+            records = self._srv_records(selection)
+            return DnsAnswer(records=records, trimmed=len(records) == MAX_TCP_SRV_ANSWERS < len(selection.instances))
         records = self._address_records(self.owner, selection, self.qtype, ())
         if not records:
             return DnsAnswer(authority=[self._soa()])

@@ -8,8 +8,9 @@ parts are dropped in this order:
 3. additional records other than the address of a target
 4. answer records, from the end
 
-TC is set if the rest is not usable by itself: a CNAME chain without its end, or an SRV record
-without its target's address. Sizes are those of the message as it is sent.
+Over UDP, TC is set if answer records are missing, unless any of them will do, as for a service's
+addresses. TC is also set if a CNAME chain lacks its end, or an SRV record its target's address.
+Sizes are those of the message as it is sent.
 
 Encoding takes linear time in the size of the answer.
 """
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd_agent.dns.question import Question, opt_record
+from coordd_agent.dns.question import Question, has_opt, opt_record
 from coordd_agent.dns.records import (
     AAAA,
     CLIENT_SUBNET,
@@ -30,7 +31,6 @@ from coordd_agent.dns.records import (
     NOTIFY,
     OPTION_FIELDS,
     RECORD_FIELDS,
-    REFUSED,
     SRV,
     A,
     Name,
@@ -41,8 +41,6 @@ from coordd_agent.settings import DnsSettings
 
 _MIN_UDP, _MAX_UDP, _UDP_HEADER = 512, 65_467, 8
 _MAX_TCP = 65_523
-_SMALL_EXCESS_BYTES = 100 + _UDP_HEADER
-"""If an answer exceeds the limit by at most this many bytes, Consul first drops one record."""
 MAX_TCP_ANSWERS, MAX_TCP_SRV_ANSWERS = 4_096, 1_024
 _MAX_POINTER = 0x3FFF
 
@@ -141,18 +139,18 @@ class _Message:
 
 
 def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport: Transport) -> bytes:
-    opt = _opt(question, answer) if question.edns is not None and answer.rcode != REFUSED else b""
+    opt = _opt(question, answer)
     records, aliases = answer.records, count_aliases(answer.records)
+    srv = bool(records) and records[0].rr.type == SRV
     if transport is Transport.TCP:
-        srv = bool(records) and records[0].rr.type == SRV
         records = records[: MAX_TCP_SRV_ANSWERS if srv else MAX_TCP_ANSWERS]
         max_bytes = _MAX_TCP - len(opt)
     else:
         size = udp_size(question, settings, transport)
-        # Consul leaves room for the UDP header. A chain gets those bytes too, because it can't be trimmed.
-        max_bytes = size - max(0 if aliases else _UDP_HEADER, len(opt))
+        # Consul leaves room for the UDP header. Answers that would need TCP otherwise get those bytes too.
+        max_bytes = size - max(0 if aliases or srv else _UDP_HEADER, len(opt))
         if size == _MIN_UDP and answer.subset_ok and len(records) > settings.udp_answer_limit:
-            records = keep_only_glue(records[: max(settings.udp_answer_limit, aliases + 1)])
+            records = records[: max(settings.udp_answer_limit, aliases + 1)]
 
     def new_message() -> _Message:
         return _Message(question, settings.compression)
@@ -166,6 +164,19 @@ def pack(question: Question, answer: DnsAnswer, settings: DnsSettings, transport
     truncated = unusable or (omitted and (settings.enable_truncate or not answer.subset_ok))
     flags = _flags(question, answer, truncated and transport is not Transport.TCP, bool(settings.recursors))
     return flags + body + opt
+
+
+def relay(question: Question, reply: bytes, settings: DnsSettings, transport: Transport) -> bytes:
+    """Return a recursor's response within the client's size limit, and with an OPT record if the query has one."""
+    opt, is_truncated = _opt(question, DnsAnswer()), reply[2] & 2
+    found = has_opt(reply) if opt else True
+    if found is False and not is_truncated:
+        reply = reply[:10] + ((int.from_bytes(reply[10:12]) + 1) & 0xFFFF).to_bytes(2) + reply[12:] + opt
+    max_bytes = 0xFFFF if transport is Transport.TCP else udp_size(question, settings, transport)
+    # A truncated response may end inside a record, so nothing can be appended to it.
+    if len(reply) > max_bytes or (is_truncated and not found):
+        return reply[:2] + bytes([reply[2] | 2, reply[3]]) + _COUNTS.pack(1, 0, 0, bool(opt)) + question.section + opt
+    return reply
 
 
 def count_aliases(records: list[Record]) -> int:
@@ -226,9 +237,7 @@ def _fit(
         body, size = write(records, [], [])
     if size > max_bytes and records:
         if any(record.additional for record in records):
-            records = keep_only_glue(
-                records[:-1] if size - max_bytes <= _SMALL_EXCESS_BYTES and len(records) > 1 else records
-            )
+            records = keep_only_glue(records)
         records = records[: _count_fitting(new_message(), records, max_bytes)]
         body, size = write(records, [], [])
     while size > max_bytes and len(records) > 1:

@@ -1,9 +1,9 @@
 """Decodes and strictly validates a DNS query, which is untrusted input.
 
-As in Consul, an opcode other than QUERY or NOTIFY gets a header-only NOTIMP, and a message without
-exactly one question gets a header-only FORMERR. EDNS follows RFC 6891: BADVERS for a version other
-than 0, and FORMERR for several OPT records or malformed options, including the client subnet (RFC
-7871).
+As in Consul, an opcode other than QUERY or NOTIFY gets NOTIMP, and a message without exactly one
+question gets FORMERR. EDNS follows RFC 6891: BADVERS for a version other than 0, and FORMERR for
+several OPT records or a malformed one, including its client subnet (RFC 7871). An error has an OPT
+record if the query has one, because resolvers would otherwise stop using EDNS with this server.
 """
 
 from struct import Struct
@@ -28,6 +28,8 @@ _ADVERTISED_UDP_SIZE = 1232
 """The UDP payload size that this server advertises in EDNS."""
 _MAX_OPTIONS = 32
 """Later options of an OPT record are ignored. Clients send a cookie, a subnet and padding."""
+_MAX_SEARCHED = 64
+"""The most questions and records of a message in which `has_opt` searches."""
 
 _HEADER = Struct("!HHHHHH")
 _TYPE_CLASS = Struct("!HH")
@@ -44,7 +46,7 @@ class MalformedQuery(Exception):  # noqa: N818  a fact about the packet, not abo
 
 
 class _OptionsError(Exception):
-    """The options in the OPT record are malformed, but the rest of the message is readable."""
+    """The OPT record is malformed or repeated, but the rest of the message is readable."""
 
 
 class Edns(NamedTuple):
@@ -80,9 +82,9 @@ def read_question(packet: bytes) -> Question:
         raise MalformedQuery(None)
     opcode = flags >> 11 & 15
     if opcode not in (QUERY, NOTIFY):
-        raise MalformedQuery(_bare_header(packet, opcode, NOTIMP))
+        raise MalformedQuery(_rejection(packet, opcode, NOTIMP))
     if questions != 1 or answers > 1 or authorities > 1 or additionals > 2:
-        raise MalformedQuery(_bare_header(packet, QUERY, FORMERR))
+        raise MalformedQuery(_rejection(packet, QUERY, FORMERR))
     section = b""
     try:
         name, offset = _name(packet)
@@ -128,15 +130,36 @@ def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes 
         data = packet[offset + 10 : offset + 10 + length]
         if len(data) != length:
             raise ValueError("record extends past the end")
-        if kind == OPT and owner_is_root:
-            if edns is not None:
-                raise MalformedQuery(_bare_header(packet, QUERY, FORMERR))
+        if kind == OPT:
+            if edns is not None or not owner_is_root:
+                raise _OptionsError("not a single OPT record at the root")
             version = flags >> 16 & 0xFF
             # In an unknown version, the options may have another meaning.
             edns = Edns(size, b"" if version else _subnet(data))
             canonical = b"\0" + packet[offset : offset + 8] + b"\0\0"
         offset += 10 + length
     return edns, canonical if records == (edns is not None) else None, version
+
+
+def has_opt(message: bytes) -> bool | None:
+    """Return whether a message has an OPT record, or None if it is malformed or too long to search."""
+    _, _, questions, answers, authorities, additionals = _HEADER.unpack_from(message)
+    if not additionals:
+        return False
+    offset, entries = 12, questions + answers + authorities + additionals
+    try:
+        for number in range(min(entries, _MAX_SEARCHED)):
+            offset = _skip_name(message, offset)
+            if number < questions:
+                offset += _TYPE_CLASS.size
+                continue
+            kind, _, _, length = RECORD_FIELDS.unpack_from(message, offset)
+            if kind == OPT:
+                return True
+            offset += RECORD_FIELDS.size + length
+    except IndexError, ValueError, _StructError:
+        return None
+    return False if entries <= _MAX_SEARCHED else None
 
 
 def _skip_name(packet: bytes, offset: int) -> int:
@@ -183,9 +206,11 @@ def _checked_subnet(value: bytes) -> bytes:
     return value
 
 
-def _bare_header(packet: bytes, opcode: int, rcode: int) -> bytes:
+def _rejection(packet: bytes, opcode: int, rcode: int) -> bytes:
+    """Return an error without a question section."""
     recursion_desired = packet[2] & 1
-    return packet[:2] + bytes([0x80 | opcode << 3 | recursion_desired, rcode]) + bytes(8)
+    header = packet[:2] + bytes([0x80 | opcode << 3 | recursion_desired, rcode]) + bytes(6)
+    return header + (b"\0\1" + opt_record(_ADVERTISED_UDP_SIZE) if has_opt(packet) else b"\0\0")
 
 
 def _edns_error(packet: bytes, section: bytes, rcode: int) -> bytes:

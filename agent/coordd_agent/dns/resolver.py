@@ -24,7 +24,7 @@ from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.dns.answers import MAX_ALIASES, Resolution
 from coordd_agent.dns.names import ReverseLookup, parse
 from coordd_agent.dns.packet_cache import PacketCache
-from coordd_agent.dns.packets import DnsAnswer, Transport, pack, udp_size
+from coordd_agent.dns.packets import DnsAnswer, Transport, pack, relay
 from coordd_agent.dns.question import MalformedQuery, Question, read_question
 from coordd_agent.dns.records import NXDOMAIN, SERVFAIL
 from coordd_agent.dns.recursors import ListNameServers, Recursors, SystemNameServers
@@ -238,9 +238,7 @@ class Resolver:
         reply = await recursors.forward(packet, question.section, transport is Transport.TCP)
         if reply is None:
             return packet[:2] + pack(question, DnsAnswer(SERVFAIL, authoritative=False), self.settings, transport)
-        if transport is not Transport.TCP and len(reply) > udp_size(question, self.settings, transport):
-            return reply[:2] + bytes([reply[2] | 2, reply[3]]) + b"\0\1\0\0\0\0\0\0" + question.section
-        return reply
+        return relay(question, reply, self.settings, transport)
 
     def _without_denial(self, waiting: PendingQuery, reply: bytes) -> bytes:
         """Weaken a recursor's negative response to a reverse name that the catalog may have too.

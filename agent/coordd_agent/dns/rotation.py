@@ -94,7 +94,7 @@ def rotation_of(
     count = kept if kept >= _MANY_RECORDS else min(available, _MANY_RECORDS)
     additional = sum(len(record.additional) for record in answer.records[:kept])
     only_glue = kept >= _MANY_RECORDS and int.from_bytes(response[8:10], "big") < additional
-    template = replace(answer, records=[], pool=None, trimmed=count < available)
+    template = replace(answer, records=[], pool=None, trimmed=answer.trimmed or count < available)
 
     def encode(chosen: list[Record]) -> bytes:
         return pack(replace(template, records=aliases + (keep_only_glue(chosen) if only_glue else chosen)))

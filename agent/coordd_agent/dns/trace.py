@@ -4,13 +4,14 @@ from collections.abc import Mapping, Sequence
 
 from coordd.messages.client import DnsTrace, InstanceTrace
 from coordd.messages.query import ServiceHealth
+from coordd.messages.validation import is_loopback
 from coordd_agent.dns import records as make
 from coordd_agent.dns.names import Lookup, QueryLookup, ServiceLookup, parse
 from coordd_agent.dns.packets import MAX_TCP_SRV_ANSWERS, DnsAnswer, Record, Transport, pack, udp_size
 from coordd_agent.dns.question import Question
 from coordd_agent.dns.records import AAAA, ANY, RCODES, SRV, A
 from coordd_agent.dns.selection import select
-from coordd_agent.dns.views import Instance, Views
+from coordd_agent.dns.views import Instance, Views, node_address, service_address
 from coordd_agent.settings import DnsSettings
 from coordd_agent.views.prepared_queries import instances_query
 from coordd_agent.views.remote import AnyQuery
@@ -38,6 +39,8 @@ def trace(
     """Explain `answer`, which was built from `views` and has not been trimmed to fit a packet."""
     message = pack(question, answer, settings, Transport.LOOPBACK)
     maximum = udp_size(question, settings, Transport.LOOPBACK)
+    if message[0] & 2:  # after TC, the client repeats its query over TCP
+        message, maximum = pack(question, answer, settings, Transport.TCP), 0xFFFF
     limit = MAX_TCP_SRV_ANSWERS if question.qtype == SRV else settings.a_record_limit
     kept = int.from_bytes(message[4:6], "big")
     query, verdicts = _verdicts(
@@ -51,11 +54,10 @@ def trace(
             or _unresolved(instance, question.qtype, records, views)
             or _not_in_packet(instance, records, kept, maximum, limit)
         )
-        address = instance.address or instance.node.address
+        remark = _loopback_remark(instance, question.qtype, settings.wan_addresses or bool(views.datacenter))
+        address, text = instance.address or instance.node.address, "; ".join(filter(None, (omission, remark)))
         instances.append(
-            InstanceTrace(
-                instance.id, instance.node.name, address, instance.port, instance.status, not omission, omission
-            )
+            InstanceTrace(instance.id, instance.node.name, address, instance.port, instance.status, not omission, text)
         )
     age = ages.get(query) if query is not None else None
     return DnsTrace(
@@ -81,6 +83,14 @@ def _verdicts(
         return None, ()
     origin = lookup.datacenter and views.joined_name(lookup.datacenter)
     return instances_query(prepared[0]), views.verdicts(prepared[0], origin or "") or ()
+
+
+def _loopback_remark(instance: Instance, qtype: int, wan: bool) -> str:
+    """Return a remark if the instance is served with a loopback address although its node has another, or else ""."""
+    address = service_address(instance, qtype, wan) or node_address(instance.node, qtype, wan)
+    if not is_loopback(address) or is_loopback(instance.node.address):
+        return ""
+    return f"{address} is a loopback address, so each client connects to its own host"
 
 
 def _unresolved(instance: Instance, qtype: int, records: _Records, views: Views) -> str:

@@ -311,6 +311,11 @@ ACCEPTED = (
         r"body.(answer|additional): Consul \['[^']*', (.*)\], coordd \[\2\]",
         "the size that was asked for holds for the whole message, with its OPT record",
     ),
+    Accepted(
+        r"(?i)DNS (?!(\S+\.)?(consul|arpa) )",
+        r"body.edns: Consul None, coordd .*",
+        "a refusal has an OPT record if the query has one (RFC 6891)",
+    ),
     Accepted(r"DNS \S+arpa ", "body.rcode: Consul 'SERVFAIL', coordd 'NXDOMAIN'", _UNKNOWN_ADDRESS),
     Accepted(r"DNS \S+arpa ", r"body.flags: Consul 'QR( RD)? RA( CD)?', coordd 'QR AA( RD)?( CD)?'", _UNKNOWN_ADDRESS),
     Accepted(r"DNS \S+arpa ", _ONLY_OUR_SOA, _UNKNOWN_ADDRESS),

@@ -12,6 +12,7 @@ import dns.rdatatype
 __all__ = ["ask"]
 
 _NO_ANSWER_AFTER_S = 5
+_UDP_ANSWER_LIMIT = 3
 _VERSION = 'TXT "consul-version='
 """Node metadata that Consul 1.8 lacks."""
 
@@ -20,13 +21,16 @@ def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, A
     """Send a query, and return the response with sorted sections of text. `node` is the server's own node.
 
     The option `size` sets the EDNS size. With `drawn`, the answer is a random subset, so record data is dropped.
-    Other options go to `make_query`.
+    Other options go to `make_query`. Over UDP, Consul cuts SRV answers earlier than coordd and without TC, so an answer
+    that either may have cut is fetched over TCP.
     """
     transport = dns.query.tcp if options.get("tcp") else dns.query.udp
     others = {key: value for key, value in options.items() if key not in ("type", "size", "tcp", "drawn")}
     question = dns.message.make_query(f"{name}.", options.get("type", "A"), payload=options.get("size"), **others)
     try:
         answer = transport(question, "127.0.0.1", _NO_ANSWER_AFTER_S, port, one_rr_per_rrset=True)
+        if options.get("type") == "SRV" and len(answer.answer) >= _UDP_ANSWER_LIMIT:
+            answer = dns.query.tcp(question, "127.0.0.1", _NO_ANSWER_AFTER_S, port, one_rr_per_rrset=True)
     except (OSError, dns.exception.DNSException) as error:
         return {"rcode": f"no answer: {error!r}"}
     strings = {

@@ -21,10 +21,10 @@ from tests.unit.agent.dns.sockets import HOST
 DOCS = Path(__file__).parents[4] / "docs"
 
 
-def documented_config(program: str, port: int, page: str = "dns.md") -> str:
-    """Return a program's configuration from the manual, with the agent's port replaced."""
-    block = re.search(rf"```{program}\n(.*?)```", (DOCS / page).read_text(encoding="utf-8"), re.DOTALL)
-    config = block[1].replace("ADDRESS", f"{HOST}:8600")
+def documented_config(program: str, port: int, page: str = "dns.md", containing: str = "") -> str:
+    """Return a program's first configuration in the manual that contains a text, with the agent's port replaced."""
+    blocks = re.findall(rf"```{program}\n(.*?)```", (DOCS / page).read_text(encoding="utf-8"), re.DOTALL)
+    config = next(block for block in blocks if containing in block).replace("ADDRESS", f"{HOST}:8600")
     assert "8600" in config
     return config.replace("8600", str(port))
 
@@ -71,6 +71,26 @@ async def running(program: str, *arguments: str) -> AsyncIterator[None]:
     finally:
         process.terminate()
         await process.wait()
+
+
+async def reply_with_port(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Serve a proxy's HTTP request. The body is the port of this backend."""
+    await reader.readuntil(b"\r\n\r\n")
+    own = str(writer.get_extra_info("sockname")[1])
+    writer.write(f"HTTP/1.0 200 OK\r\nContent-Length: {len(own)}\r\n\r\n{own}".encode())
+    writer.close()
+
+
+async def backend_port(proxy: int) -> str:
+    """Send a request to a proxy. Return the port of its backend, the status of an error, or "" if it is down."""
+    try:
+        reader, writer = await asyncio.open_connection(HOST, proxy)
+        writer.write(b"GET / HTTP/1.0\r\n\r\n")
+        text = (await reader.read()).decode()
+        writer.close()
+    except OSError:
+        return ""
+    return text.rpartition("\r\n")[2] if " 200 " in text else text.partition(" ")[2][:3]
 
 
 async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message.Message:

@@ -1,22 +1,32 @@
 """Check systemd-resolved with the configuration in docs/dns.md.
 
-    unshare --net --mount python -m tests.unit.agent.dns.resolved PROGRAM
+    unshare --net --mount python -m tests.unit.agent.dns.resolved PROGRAM link|recursor
 
-It listens on 127.0.0.53:53, runs as its own user and reads the host's files, so it gets its own network and mount
-namespaces. It sends no queries while only the loopback interface is up.
+The name server for outside names belongs to the network link, or is the agent's recursor.
+
+systemd-resolved listens on 127.0.0.53:53, runs as its own user and reads the host's files, so it gets its own network
+and mount namespaces. It sends no queries while only the loopback interface is up.
 """
 
 import asyncio
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import dns.asyncquery
+import dns.message
+
+from coordd.messages.command import ServiceDefinition
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
+from tests.support.dns_catalog import node
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.dns.programs import DOCS, ask, catalog, check_names, check_scaling, running
 
+STUB, OUTSIDE = "127.0.0.53", "192.0.2.1"
 SETUP = """
 ip link set lo up
 ip link add one type veth peer name two
@@ -35,30 +45,53 @@ mount --bind /run/resolv.conf /etc/resolv.conf
 """
 
 
-async def main(program: str) -> None:
-    services, outside = catalog(), Resolver(catalog(), DnsSettings(domain="example.com"))
-    resolver = Resolver(services, DnsSettings(recursors=("127.0.0.2:53",)))
+async def getent(*arguments: str) -> list[str]:
+    process = await asyncio.create_subprocess_exec("getent", *arguments, stdout=subprocess.PIPE)
+    return (await process.communicate())[0].decode().split()
+
+
+async def count_instances() -> tuple[int, int]:
+    """Return how many addresses of `eight` a program gets, and how many SRV records of `sixty`."""
+    query = dns.message.make_query("_sixty._tcp.service.coord", "SRV")
+    reply, _ = await dns.asyncquery.udp_with_fallback(query, STUB, TIMEOUT_S)
+    return (await getent("ahostsv4", "eight.service.coord")).count("STREAM"), len(reply.answer[0])
+
+
+async def main(program: str, has_recursor: bool) -> None:
+    services, site = catalog(), catalog()
+    for name, count in (("eight", 8), ("sixty", 60)):
+        for number in range(count):
+            services.add(node(f"{name}{number}", f"10.0.{count}.{number}"), ServiceDefinition(name, name), "passing")
+    site.add_node(node("printer", "10.9.9.9"))
+    outside = Resolver(site, DnsSettings(domain="example.com"))
+    resolver = Resolver(services, DnsSettings(recursors=(OUTSIDE,) if has_recursor else ()))
     services.on_expiry = resolver.clear_packet_cache
     async with (
         asyncio.TaskGroup() as group,
-        DnsServer(outside, bind("127.0.0.2:53"), group.create_task),
+        DnsServer(outside, bind(f"{OUTSIDE}:53"), group.create_task),
         DnsServer(resolver, bind("127.0.0.1:8600"), group.create_task),
         running(program),
     ):
-        assert (await ask(53, "h1.node.example.com", "A", "127.0.0.53")).answer
-        await check_names(53, "127.0.0.53")
-        await check_scaling(services, 53, "127.0.0.53")
-        getent = await asyncio.create_subprocess_exec("getent", "hosts", "h1.node.coord", stdout=subprocess.PIPE)
-        output, _ = await getent.communicate()
-        assert output.split() == [b"10.0.0.1", b"h1.node.coord"]
+        await check_names(53, STUB)
+        assert await count_instances() == (8, 60)
+        assert (await ask(53, "h1.node.example.com", "A", STUB)).answer
+        assert not await getent("hosts", "none.node.example.com")  # waits for the agent's response too
+        assert await count_instances() == (8, 60)
+        assert await getent("hosts", "10.9.9.9") == ["10.9.9.9", "printer.node.dc1.example.com"]
+        await check_scaling(services, 53, STUB)
+        assert await getent("hosts", "h1.node.coord") == ["10.0.0.1", "h1.node.coord"]
 
 
-def set_up() -> None:
+def set_up(has_recursor: bool) -> None:
     subprocess.run(["sh", "-e", "-c", SETUP], check=True, stdout=subprocess.DEVNULL)
     (config,) = re.findall(r"(?ms)^\[Resolve\]$.*?(?=^EOF$)", (DOCS / "dns.md").read_text(encoding="utf-8"))
     Path("/run/systemd/resolved.conf.d/coord.conf").write_text(config, encoding="utf-8")
+    if not has_recursor:  # systemd-networkd publishes a link's name servers in this file
+        link = Path(f"/run/systemd/netif/links/{socket.if_nametoindex('one')}")
+        link.parent.mkdir(parents=True)
+        link.write_text(f"ADMIN_STATE=configured\nOPER_STATE=routable\nDNS={OUTSIDE}\nLLMNR=no\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    set_up()
-    asyncio.run(main(sys.argv[1]))
+    set_up(sys.argv[2] == "recursor")
+    asyncio.run(main(sys.argv[1], sys.argv[2] == "recursor"))

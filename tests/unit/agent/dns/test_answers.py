@@ -567,7 +567,7 @@ def test_servers_are_the_consul_service_unless_it_is_registered(catalog: Handmad
 
 def test_other_domains_are_refused(client: DnsClient) -> None:
     reply = client.query("example.com", size=1232)
-    assert (reply.rcode(), reply.flags & dns.flags.AA, reply.edns) == (dns.rcode.REFUSED, 0, -1)
+    assert (reply.rcode(), reply.flags & dns.flags.AA, reply.edns) == (dns.rcode.REFUSED, 0, 0)
     assert reply.flags & dns.flags.RD
 
 

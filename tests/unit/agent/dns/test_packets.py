@@ -30,6 +30,46 @@ def test_udp_answer_limit_is_a_setting() -> None:
     assert count(DnsClient(large(30), DnsSettings(udp_answer_limit=8))) == 8
 
 
+@pytest.mark.parametrize("qtype", ["A", "ANY"])
+def test_address_answer_without_edns_has_three_records_and_no_tc(qtype: str) -> None:
+    reply = DnsClient(large(8)).query("big.service.coord", qtype)
+    assert (len(reply.answer[0]), reply.flags & dns.flags.TC) == (3, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [DnsSettings(), DnsSettings(udp_answer_limit=1, a_record_limit=1)], ids=["", "1"])
+@pytest.mark.parametrize("name", ["_big._tcp.service.coord", "big.query.consul"])
+@pytest.mark.parametrize("meta", [{}, {"k": ""}])
+@pytest.mark.parametrize(("size", "far"), [(0, False), (512, False), (1232, False), (4096, True), (4096, False)])
+def test_srv_answer_is_complete_or_full_and_truncated(
+    settings: DnsSettings, name: str, meta: dict[str, str], size: int, far: bool
+) -> None:
+    max_bytes = min(max(512, size), 1232 if far else 65_535)
+    query = dns.message.make_query(name, "SRV", use_edns=0 if size else -1, payload=size).to_wire()
+    for instances in (*range(3, 10), *range(16, 22), 33, 60, 90):
+        catalog = large(instances, meta=meta)
+        catalog.prepared["big"] = PreparedQuery("big")
+        client = DnsClient(catalog, settings)
+        for _ in range(3):  # built, built for the packet cache, and cached
+            wire = client.resolver.reply(query, Transport.UDP if far else Transport.LOOPBACK, "127.0.0.1")
+            reply = dns.message.from_wire(wire)
+            records, glue = reply.answer[0], [rrset.name for rrset in reply.additional if rrset.rdtype == 1]
+            assert {record.target for record in records} == set(glue)
+            assert bool(reply.flags & dns.flags.TC) == (len(records) < instances)
+            assert len(wire) <= max_bytes
+            if len(records) < instances:
+                srv_and_glue_bytes = 18 + len(records[0].target.to_wire()) + 16
+                assert len(wire) + srv_and_glue_bytes > max_bytes
+        assert len(client.query(name, "SRV", tcp=True).answer[0]) == instances
+
+
+@pytest.mark.slow
+def test_srv_answer_beyond_the_record_limit_is_truncated() -> None:
+    client = DnsClient(large(1030))
+    for _ in range(3):
+        assert client.query("big.service.coord", "SRV", size=65_535).flags & dns.flags.TC
+
+
 def test_address_record_limit_applies_to_all_but_srv() -> None:
     client = DnsClient(large(30), DnsSettings(a_record_limit=5))
     assert [count(client, tcp=True), count(client, size=4096), count(client, "SRV", tcp=True)] == [5, 5, 30]
@@ -45,7 +85,7 @@ def test_cname_chain_always_ends_with_an_address() -> None:
 
 def test_partial_answer_is_measured_with_compression() -> None:
     reply = DnsClient(large(30, "fd00", {"some": "metadata"})).query("big.service.coord", "SRV")
-    assert len(reply.answer[0]) == 3
+    assert len(reply.answer[0]) == 5
     targets = {record.target for record in reply.answer[0]}
     assert {rrset.name for rrset in reply.additional if rrset.rdtype == 28} == targets
 
@@ -76,7 +116,7 @@ def test_response_never_exceeds_the_requested_size(qtype: str) -> None:
         assert len(client.wire(query.to_wire())) <= size
 
 
-@pytest.mark.parametrize(("size", "kept", "txt_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
+@pytest.mark.parametrize(("size", "kept", "txt_kept"), [(0, 8, 0), (512, 7, 0), (700, 10, 0), (4096, 10, 20)])
 def test_partial_answer_has_only_address_records_as_additional(size: int, kept: int, txt_kept: int) -> None:
     reply = DnsClient(large(10, meta={"a": "b", "c": "d"})).query("big.service.coord", "SRV", size=size)
     kinds = [rrset.rdtype for rrset in reply.additional for _ in rrset]
@@ -98,7 +138,7 @@ def test_tcp_response_holds_thousands_of_records() -> None:
     assert len(client.query("big.service.coord", "SRV", tcp=True).answer[0]) > 500
 
 
-def test_tc_flag_needs_enable_truncate() -> None:
+def test_tc_flag_of_an_address_answer_needs_enable_truncate() -> None:
     assert not DnsClient(large(30)).query("big.service.coord").flags & dns.flags.TC
     client = DnsClient(large(30), DnsSettings(enable_truncate=True))
     assert client.query("big.service.coord").flags & dns.flags.TC

@@ -23,11 +23,13 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.programs import (
     ask,
+    backend_port,
     catalog,
     check_names,
     check_scaling,
     dnsmasq_command,
     documented_config,
+    reply_with_port,
     running,
     unbound_command,
 )
@@ -40,7 +42,12 @@ pytestmark = pytest.mark.processes
 async def test_dnsmasq() -> None:
     (port,) = own_ports(1)
     services = catalog()
-    async with serving(services, DnsSettings()) as (_, agent), running(*dnsmasq_command(port, agent)):
+    async with (
+        serving(services, DnsSettings()) as (_, agent),
+        running(
+            *dnsmasq_command(port, agent), f"--{documented_config('dnsmasq', agent, containing='rev-server').strip()}"
+        ),
+    ):
         await check_names(port)
         await check_scaling(services, port)
         reverse = await ask(port, "1.0.0.10.in-addr.arpa", "PTR")
@@ -82,7 +89,8 @@ async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) 
 
 
 @pytest.mark.needs("mounts", "ip", "systemd-resolved")
-def test_systemd_resolved() -> None:
+@pytest.mark.parametrize("outside", ["link", "recursor"])
+def test_systemd_resolved(outside: str) -> None:
     command = [
         *OWN_MOUNTS,
         "--net",
@@ -90,6 +98,7 @@ def test_systemd_resolved() -> None:
         "-m",
         "tests.unit.agent.dns.resolved",
         next(filter(os.path.exists, RESOLVED)),
+        outside,
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stderr
@@ -120,15 +129,8 @@ def test_glibc_musl_and_nginx(tmp_path: Path) -> None:
 @pytest.mark.needs("haproxy")
 async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
     """HAProxy starts without instances, balances over all, even on one host, and drops the deregistered ones."""
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        own = str(writer.get_extra_info("sockname")[1])
-        writer.write(f"HTTP/1.0 200 OK\r\nContent-Length: {len(own)}\r\n\r\n{own}".encode())
-        writer.close()
-
     (port,) = own_ports(1)
-    services, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(10)]
+    services, listeners = HandmadeCatalog(), [await asyncio.start_server(reply_with_port, HOST, 0) for _ in range(10)]
     ports = [listener.sockets[0].getsockname()[1] for listener in listeners]
 
     def register(*instances: int) -> None:
@@ -136,19 +138,9 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
             service = ServiceDefinition(f"web{number}", "web", port=number)
             services.add(node("h1", HOST, {"consul-network-segment": ""}), service, "passing")
 
-    async def reached() -> str:
-        try:
-            reader, writer = await asyncio.open_connection(HOST, port)
-            writer.write(b"GET / HTTP/1.0\r\n\r\n")
-            text = (await reader.read()).decode()
-            writer.close()
-        except OSError:
-            return ""
-        return text.rpartition("\r\n")[2] if " 200 " in text else text.partition(" ")[2][:3]
-
     async def await_ports(expected: set[str]) -> None:
         async def is_balanced() -> bool:
-            return {await reached() for _ in range(2 * len(ports))} == expected
+            return {await backend_port(port) for _ in range(2 * len(ports))} == expected
 
         await eventually(is_balanced, timeout_s=2 * TIMEOUT_S)
 

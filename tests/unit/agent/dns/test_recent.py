@@ -135,8 +135,8 @@ def test_many_large_services_do_not_evict_each_other(clock: Clock) -> None:
 
 @pytest.mark.parametrize("filled", [0.55, 1])
 def test_service_takes_exact_turns_in_a_filled_cache(clock: Clock, filled: float) -> None:
-    resolver = with_cache(30, 1 << 20)
+    resolver = with_cache(24, 1 << 20)
     for number in range(int(filled * 1000)):
         resolver.packed[UDP].put(b"%d" % number, bytes(1000), ())
-    assert shares(answers(reply)[0] for reply in replies(resolver, packet("big.service.coord", "SRV"), 90)) == [3] * 30
-    assert clock.encoded == 2 + 30
+    assert shares(answers(reply)[0] for reply in replies(resolver, packet("big.service.coord", "SRV"), 72)) == [3] * 24
+    assert clock.encoded == 2 + 24

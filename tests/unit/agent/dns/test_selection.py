@@ -257,6 +257,40 @@ def test_trace_explains_records_that_do_not_fit() -> None:
     assert sorted(limited.values()) == ["", "", "an answer has at most 2 records; they are chosen at random"]
 
 
+def test_trace_follows_a_truncated_answer_to_tcp() -> None:
+    assert list(reasons(trace(DnsClient(large(60)), "big.service.coord", "SRV")).values()) == [""] * 60
+
+
+@pytest.mark.parametrize("qtype", ["ANY", "SRV"])
+@pytest.mark.parametrize("node_address", ["10.0.0.1", "h1.example.com", "127.0.0.1", "localhost"])
+@pytest.mark.parametrize("address", ["127.0.1.1", "::1", "::ffff:127.0.0.1", "localhost", "10.0.0.2", ""])
+def test_trace_points_out_a_loopback_address(address: str, node_address: str, qtype: str) -> None:
+    catalog = HandmadeCatalog()
+    catalog.add(node("h1", node_address), ServiceDefinition("web", "web", address=address), "passing")
+    (instance,) = trace(DnsClient(catalog), qtype=qtype).instances
+    is_suspect = address not in ("10.0.0.2", "") and node_address in ("10.0.0.1", "h1.example.com")
+    assert ("loopback" in instance.reason) == is_suspect
+    assert instance.answered or "has no A record" in instance.reason
+
+
+def test_loopback_address_is_served_as_registered() -> None:
+    catalog = HandmadeCatalog()
+    catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("web", "web", address="127.0.1.1"), "passing")
+    assert DnsClient(catalog).query("web.service.coord", far=True).answer[0][0].address == "127.0.1.1"
+
+
+@pytest.mark.parametrize("wan", [False, True])
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"])
+def test_wildcard_address_in_the_catalog_counts_as_unset(wildcard: str, wan: bool) -> None:
+    tags, catalog = ("lan", "lan_ipv4", "lan_ipv6", "wan", "wan_ipv4", "wan_ipv6"), HandmadeCatalog()
+    service = ServiceDefinition("web", "web", (), wildcard, tagged_addresses=dict.fromkeys(tags, (wildcard, 80)))
+    catalog.add(node("h1", "10.0.0.1", tagged=dict.fromkeys(tags, wildcard)), service, "passing")
+    client = DnsClient(catalog, DnsSettings(wan_addresses=wan))
+    for name in ("web.service.coord", "h1.node.coord"):
+        answers = [rrset for qtype in ("A", "AAAA") for rrset in client.query(name, qtype).answer]
+        assert [record.address for rrset in answers for record in rrset] == ["10.0.0.1"]
+
+
 def test_trace_waits_for_a_missing_view(catalog: HandmadeCatalog) -> None:
     catalog.unknown.add(ServiceHealth("web"))
     assert len(trace(DnsClient(catalog)).instances) == 6
@@ -268,9 +302,8 @@ def test_trace_explains_a_prepared_query(catalog: HandmadeCatalog) -> None:
     assert result.service == "web"
     by_id = reasons(result)
     assert by_id.pop("d") == "has other tags than the query wants"
-    assert sum(not reason for reason in by_id.values()) == 3
+    assert sum(not reason for reason in by_id.values()) == 4
     assert sum("has the same port as" in reason for reason in by_id.values()) == 1
-    assert sum("fit into 512 bytes" in reason for reason in by_id.values()) == 1
 
 
 def test_trace_of_a_node_name_has_no_instances(catalog: HandmadeCatalog) -> None:
