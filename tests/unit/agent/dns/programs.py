@@ -112,7 +112,7 @@ async def check_scaling(services: HandmadeCatalog, port: int, host: str = HOST) 
     async def is_current() -> bool:
         reply = await ask(port, "scaled.service.coord", "A", host)
         answered = {record.address for records in reply.answer for record in records}
-        # A resolver that forwards without EDNS gets three instances.
+        # A resolver that forwards without EDNS gets three addresses.
         return answered <= set(healthy) and len(answered) >= min(3, len(healthy))
 
     for healthy in ([], addresses[:1], addresses, []):
