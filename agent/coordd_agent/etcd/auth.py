@@ -68,6 +68,8 @@ _BOOTSTRAP_ACCESSOR = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd auth enable"))
 """Accessor id of the ACL bootstrap token."""
 _ANY_SESSION = {"session": {"": "write"}}
 """Rules in every role, which allow its users to create leases."""
+_BACKUP_RULES = {"acl": "write"}
+"""The rules of the policy for backups, which `coordctl setup` creates in every cluster."""
 _LEVELS = {"read": "READ", "write-only": "WRITE", "write": "READWRITE"}
 """Maps coordd's access levels to etcd's permission types, in the order of etcd's enum."""
 _RANGES_PER_ITERATION = 1_000
@@ -157,9 +159,12 @@ async def _disable(caller: Caller, request: Message) -> Message:
 async def _foreign_access(caller: Caller) -> str:
     """Name something that grants or restricts access and was set up through another API, or return "".
 
-    Management tokens and the tokens of agents don't count, because a cluster for etcd's clients needs them too.
+    Management tokens, the tokens of agents and the policy for backups don't count, because a cluster for etcd's
+    clients needs them too.
     """
     for policy in (await caller.read(ListPolicies(brief=True), Policies)).policies:
+        if not policy.digest and json.loads(policy.rules) == _BACKUP_RULES:
+            continue
         role = role_of(policy.name)
         if not role or _has_foreign_rules(await _role(caller, role) if policy.digest else policy):
             return f"policy {policy.name}"

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coordd.access.consul_rules import rules_of
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.client import ReplyBody, Request
@@ -15,6 +16,7 @@ from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
+from coordd_cli.access import backup_policy
 from tests.support.state.exported import export_of, restore
 from tests.unit.agent.etcd.served import EtcdApi, enable_auth
 from tests.unit.agent.support.cluster import SETTLE_S
@@ -191,6 +193,8 @@ async def test_auth_disable_accepts_etcd_users_and_the_tokens_that_run_the_clust
     await add_user(etcd, "ann", "team/web", {"key": b"a"})
     token = await enable_auth(etcd)
     etcd.state.done(AclSetToken("admin", hash_of("admin"), management=True))
+    etcd.state.done(AclSetPolicy("id", backup_policy.POLICY, rules_of(backup_policy.RULES), backup_policy.RULES))
+    etcd.state.done(AclSetToken("backups", hash_of("backups"), grants=Grants((backup_policy.POLICY,))))
     etcd.state.done(AclSetToken("h1", hash_of("h1"), grants=Grants(("builtin/agent",), (), (NodeIdentity("h1", ""),))))
     await etcd.call("AuthDisable", token)
     assert not (await etcd.call("AuthStatus")).enabled
