@@ -177,9 +177,6 @@ def without_quotes(text: str) -> str:
 
 # --- names of variables -------------------------------------------------------------------------------------------------
 
-_MAX_TYPOS = 2
-_SHORT_NAME = 6
-"""Names up to this length allow only one typo, because two would turn NAME into HOME, and EXPECT into EXEC."""
 _CLIENT = "COORD_"
 _AS_IN_CONSUL = {
     "COORD_HTTP_ADDR": "COORD_HTTP",
@@ -196,20 +193,21 @@ def check_client_variables(
 ) -> None:
     """Raise ConfigError if a variable is almost one of those that a client reads.
 
-    Such a variable is harmless if the right one has the same value, or is `overridden` by an argument.
+    Such a variable is harmless if the right one has the same value, or is `overridden` by an argument. A client shares
+    its environment with its program, so a name with two typos or a final digit, such as COORD_SERVERS_B or
+    COORD_TOKEN2, counts as the program's own.
     """
     for name in sorted(name for name in environ if name.startswith(_CLIENT) and name not in known and environ[name]):
-        typos = {variable: count_typos(name, variable, variable.removeprefix(_CLIENT)) for variable in known}
-        matches = sorted((count, variable) for variable, count in typos.items() if count is not None)
-        meant = matches[0][1] if matches else _AS_IN_CONSUL.get(name)
+        if name[-1].isdigit():
+            continue
+        similar = (variable for variable in known if count_typos(name, variable, 1) is not None)
+        meant = min(similar, default=_AS_IN_CONSUL.get(name))
         if meant and meant not in overridden and environ.get(meant) != environ[name]:
             raise ConfigError(f"{name} is not a known setting: use {meant}, or unset it")
 
 
-def count_typos(name: str, variable: str, setting: str) -> int | None:
-    """Return the number of typos if `name` is almost `variable`, or else None. `setting` is the variable's name
-    without prefix and suffix."""
-    allowed = _MAX_TYPOS if len(setting) > _SHORT_NAME else 1
+def count_typos(name: str, variable: str, allowed: int) -> int | None:
+    """Return the number of typos that turn `variable` into `name`, or None if there are more than `allowed`."""
     if abs(len(name) - len(variable)) <= allowed and (typos := _edit_distance(name.upper(), variable)) <= allowed:
         return typos
     return None

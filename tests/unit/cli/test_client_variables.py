@@ -52,10 +52,11 @@ def test_coordctl_checks_the_variables_that_only_it_reads(name: str) -> None:
         dict.fromkeys(("COORD_LOCK_NAME", "COORD_LOCK_TOKEN", "COORD_BACKUP_NO_RECORD", "COORDD_SERVERS"), "1"),
         dict.fromkeys(("COORD_X", "COORD_HOST", "COORD_HOME", "COORD_EVENT", "COORD_SERVICE", "COORD_DATA"), "1"),
         dict.fromkeys(("COORD_PORT", "COORD_SERVICE_HOST", "COORD_HTTP_PORT", "COORD_SERVER_PORT"), "1"),
+        dict.fromkeys(("COORD_SERVER1", "COORD_SERVER_1", "COORD_TOKEN2", "COORD_SERVERS_B", "COORD_HTTP_PATH"), "1"),
         {"COORD_SERVER": ""},
         {"COORD_HTTP_ADDR": URL},
     ],
-    ids=["coordd's own", "unrelated", "Kubernetes", "empty", "copied to the right variable"],
+    ids=["coordd's own", "unrelated", "Kubernetes", "the program's own", "empty", "copied to the right variable"],
 )
 def test_harmless_variable_is_ignored(variables: dict[str, str]) -> None:
     environ = {"COORD_HTTP": URL}
