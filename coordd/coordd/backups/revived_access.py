@@ -45,8 +45,9 @@ def compare(archive: Archive, cluster: ClusterAccess, now: int) -> Revival:
                 if key[0] == "token":
                     revival.tokens.append(key[1])
             elif present[key] != fields:
-                scope = "password and roles of the " if label.startswith("etcd user") else ""
-                revival.effects.append(f"reverts the {scope}{label}")
+                revival.effects.append(f"reverts the {label}")
+        if users := ", ".join(_rewritten_etcd_users(rows, cluster)):
+            revival.effects.append(f"may revert the passwords of these etcd users: {users}")
         if cluster.default == "deny" and any(
             schema.AclSettingsRow._make(row).default_policy == "allow" for row in rows["acl_settings"]
         ):
@@ -54,12 +55,24 @@ def compare(archive: Archive, cluster: ClusterAccess, now: int) -> Revival:
     return revival
 
 
+def _rewritten_etcd_users(rows: dict[str, list[tuple[Any, ...]]], cluster: ClusterAccess) -> list[str]:
+    """Return the etcd users that have been written since the backup, even if only by an earlier restore.
+
+    No query shows the hash of a secret, so any such write may have changed the password.
+    """
+    indexes = {token.accessor: token.modify_index for token in map(schema.TokenRow._make, rows["tokens"])}
+    return sorted(
+        token.description
+        for token in cluster.tokens
+        if token.details.method == _ETCD_USER and indexes.get(token.accessor) not in (None, token.modify_index)
+    )
+
+
 def _cluster_entries(cluster: ClusterAccess) -> Iterator[_Entry]:
-    yield ("token", ANONYMOUS), (False, Grants(), (), False)  # it exists even if it is not stored
+    yield ("token", ANONYMOUS), (False, Grants(), ())  # it exists even if it is not stored
     for token in cluster.tokens:
         grants = msgspec.structs.replace(token.details.grants, policies=token.policies)
-        version = token.details.method == _ETCD_USER and token.modify_index
-        yield ("token", token.accessor), (token.management, grants, token.details.roles, version)
+        yield ("token", token.accessor), (token.management, grants, token.details.roles)
     yield from ((("policy", policy.name), policy.rules) for policy in cluster.policies)
     yield from ((("role", role.id), role.grants) for role in cluster.roles)
     yield from ((("method", method.name), json.loads(method.config)) for method in cluster.methods)
@@ -72,11 +85,12 @@ def _archived_tokens(rows: dict[str, list[tuple[Any, ...]]], now: int) -> Iterat
         details = all_details.get(token.accessor) or schema.TokenDetailsRow(token.accessor)
         if 0 < details.expires <= now:
             continue
-        # No query shows the hash of a secret, so any write to an etcd user may have changed its password.
-        version = details.method == _ETCD_USER and token.modify_index
-        fields = bool(token.management), _grants(token.policies, details), tuple(json.loads(details.roles)), version
+        fields = bool(token.management), _grants(token.policies, details), tuple(json.loads(details.roles))
         label = f"token {token.accessor}" + (f" ({token.description})" if token.description else "")
-        yield (("token", token.accessor), fields), f"etcd user {token.description}" if version else label
+        yield (
+            (("token", token.accessor), fields),
+            f"etcd user {token.description}" if details.method == _ETCD_USER else label,
+        )
 
 
 def _archived_others(rows: dict[str, list[tuple[Any, ...]]]) -> Iterator[tuple[_Entry, str]]:

@@ -66,11 +66,23 @@ def test_restore_names_other_changes_of_access_before_its_wait(
     monkeypatch.setattr(grace_period, "SECONDS", 0)
     before_wait = root.run("backup", "restore", file).stderr.partition("about to replace")[0]
     assert sorted(line.removeprefix("warning: the restore ") for line in before_wait.splitlines()) == [
+        "may revert the passwords of these etcd users: ann",
         "reverts the default policy to allow",
-        "reverts the password and roles of the etcd user ann",
         "reverts the policy p",
         "reverts the token t",
         "revives the role readers",
+    ]
+
+
+def test_second_restore_does_not_claim_that_etcd_users_have_changed(
+    server: SmallCluster, root: Cli, tmp_path: Path
+) -> None:
+    for name in ("ann", "bob"):
+        server.seed(AclSetToken(name, hash_of(name), name, method=ETCD_USER))
+    root("backup", "save", file := str(tmp_path / "a.snap"))
+    assert "warning" not in root("backup", "restore", file)
+    assert root.run("backup", "restore", file).stderr.splitlines() == [
+        "warning: the restore may revert the passwords of these etcd users: ann, bob"
     ]
 
 
