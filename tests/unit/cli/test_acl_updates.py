@@ -155,6 +155,13 @@ def test_name_that_matches_only_itself_needs_literal_names(root: Cli, verb: str,
     assert policy(root, "a")["rules"] == rules
 
 
+@pytest.mark.parametrize("argument", ["-", "inline"])
+def test_carriage_return_ends_a_comment(root: Cli, argument: str) -> None:
+    rules = '# payments\rkey_prefix "pay/" { policy = "deny" }\r'
+    root("acl", "policy", "write", "a", rules if argument == "inline" else argument, stdin=rules.encode())
+    assert policy(root, "a")["rules"] == '{"key_prefix": {"pay/": "deny"}}'
+
+
 def test_blank_rules_are_refused(root: Cli) -> None:
     assert "is empty" in root("acl", "policy", "write", "a", " \n", status=2)
 

@@ -422,7 +422,7 @@ def write_policy(
     from coordd.access.explain import losses
     from coordd_cli.access import policies
 
-    text = read_document(rules)
+    text = re.sub(r"\r(?!\n)", "\n", read_document(rules))  # as in a file, a lone CR must end a comment
     try:
         translated = read_rules(text)
     except InvalidError as error:
