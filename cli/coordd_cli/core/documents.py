@@ -90,6 +90,7 @@ def lock_document(lock: LockInfo) -> Document:
         "places": lock.places,
         "holders": holders,
         "queue": [_user_document(waiter) for waiter in lock.waiters],
+        "delay_end": moment(lock.delay_end),
     }
 
 

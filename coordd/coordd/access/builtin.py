@@ -32,6 +32,8 @@ SCOPED_JOIN, SCOPED_JOIN_ONCE = "builtin/scoped-join", "builtin/scoped-join-once
 removes it from all tokens, so only this mark tells such a token from one that never had policies."""
 JOIN_METHODS = (JOIN, JOIN_ONCE, SCOPED_JOIN, SCOPED_JOIN_ONCE)
 
+ETCD_USER = "builtin/etcd-user"
+"""The method of the token of an etcd user, whose name is the token's description."""
 NAMED = "builtin/named"
 """The `method` of named tokens, whose description is their name."""
 

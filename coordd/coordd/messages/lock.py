@@ -117,7 +117,7 @@ class AcquireLocks(CommandOfLevel5, frozen=True, tag="lm"):
 class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
     """Release these locks, and leave the queue of each request that includes one of them. The
     result is Done(ok=False) if the session neither held nor waited for any. This also confirms that
-    the session knows of a forced release, so that others need not wait for that."""
+    the holder knows of a forced release or of its session's end, so that others need not wait for that."""
 
     session: str
     names: tuple[str, ...]
@@ -150,9 +150,12 @@ class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
     if_session: Annotated[str, since(7)] = ""
     """With `of_key`: only if this session holds the key. The leader checks this and never logs it, so
     it needs no feature level. A leader of 0.9.0 refuses the command as unreadable."""
+    end_delay: Annotated[bool, since(19)] = False
+    """End the delay after past holders that are known to have stopped, and spare the present holders.
+    The result is Done(ok=False) if there is no such delay."""
 
     def for_log(self) -> ForceLockRelease:
-        return ForceLockRelease(self.name, self.reason, self.token, self.of_key)
+        return msgspec.structs.replace(self, if_session="")
 
 
 # --- results -----------------------------------------------------------------------------------------------------------
@@ -190,6 +193,8 @@ class ListSessionLocks(Wire, frozen=True, tag="qla"):
     session: str
     background: bool = False
     """The client can do without the result, so the query yields to other requests at an agent's HTTP limits."""
+    check_destroy: bool = False
+    """Compute `SessionLocks.is_safe_to_destroy`."""
 
 
 class GetLockGraph(Wire, frozen=True, tag="qlg"):
@@ -247,6 +252,9 @@ class SessionLocks(Wire, frozen=True, tag="rla"):
     held: tuple[SessionLock, ...]
     waiting: tuple[SessionLock, ...] = ()
     lost: tuple[LostLock, ...] = ()
+    is_safe_to_destroy: bool = False
+    """Whether all that the session holds would wait for its holder to notice the end. False unless the
+    query asks for it, the token may read the session, and the cluster has feature level 19."""
 
 
 class LockWait(Row, frozen=True):

@@ -60,7 +60,7 @@ from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
 from tests.support.error_texts import without_reasons
 from tests.support.state.harness import LOCK_FLAGS, SECOND, entry
-from tests.unit.state import story_authors, story_history_cap, story_join_policies, story_session_owners
+from tests.unit.state import story_authors, story_history_cap, story_join_policies, story_revocations, story_session_owners
 from tests.unit.state.random_logs import random_command, random_steps
 
 DIRECTORY = Path(__file__).with_name("recorded")
@@ -895,6 +895,7 @@ STORY += [  # from level 17 on, a leader accepts the settings of a browser login
 STORY += [*story_history_cap.STORY, *story_join_policies.STORY, *story_session_owners.STORY]  # level 18
 _WITH_AUTHOR = range(len(STORY), len(STORY) + len(story_authors.STORY))
 STORY += story_authors.STORY
+STORY += story_revocations.STORY  # level 19
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

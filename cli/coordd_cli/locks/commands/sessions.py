@@ -7,6 +7,7 @@ import typer
 
 from coordd.errors import ConflictError, DeniedError
 from coordd.messages.command import DestroySession, Done
+from coordd.messages.lock import ListSessionLocks, ReleaseLocks, SessionLock, SessionLocks
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from coordd.processes.advice import shell_command
 from coordd_cli.core.call import Call, command
@@ -33,24 +34,36 @@ def destroy(
     id: Annotated[str, typer.Argument(help="The session's id.", autocompletion=completion.sessions)],
     force: Annotated[
         bool,
-        typer.Option("--force", help="Destroy it even if it holds a lock, whose holder may overlap with the next one."),
+        typer.Option("--force", help="Hand its locks on at once, although their holder may overlap with the next one."),
     ] = False,
 ) -> None:
     """Destroy a session, which deletes its ephemeral keys. Succeeds even if the session does not exist.
 
-    A session that holds a lock or a key is refused without --force, because the next waiter would get it while its
-    holder is still working. To stop the holder first, use `coordctl lock release`.
+    The next waiter gets a lock once its holder has stopped or its TTL has passed. Consul's and etcd's locks and
+    semaphores without --fenced have no such delay, so their sessions are refused without --force. To stop such a
+    holder first, use `coordctl lock release`.
     """
     existed = bool(call.link.read(ListSessions(id=id), Sessions, "default").sessions)
     may_be_hidden = not existed and call.link.filtered
-    if (existed or may_be_hidden) and not force:
+    locks = call.link.read(ListSessionLocks(id, check_destroy=True), SessionLocks, "default")
+    if (existed or may_be_hidden) and not (force or locks.is_safe_to_destroy):
         _require_no_locks(call, id)
     done = call.link.write(DestroySession(id), Done)
+    for lock in locks.held if force else ():
+        _end_delay(call, id, lock)
     if may_be_hidden:
         call.render.done(f"session {id} has ended, if it existed", id=id, index=done.index, ended=None)
     else:
         message = f"session {id} has ended" if existed else f"nothing to destroy: there is no session {id}"
         call.render.done(message, id=id, index=done.index, ended=existed)
+
+
+def _end_delay(call: Call, session: str, lock: SessionLock) -> None:
+    """Release a lock of a destroyed session on behalf of its holder."""
+    try:
+        call.link.write(ReleaseLocks(session, (lock.name,), (lock.token,)), Done)
+    except DeniedError:
+        call.render.note(f"lock {lock.name!r} may stay delayed for the session's TTL: ending that requires lock:write")
 
 
 def _require_no_locks(call: Call, session: str) -> None:

@@ -27,8 +27,8 @@ class AsyncElection(AsyncLock):
     block.
 
     An election is a lock, so everything about the holder of an `AsyncLock` also applies to the
-    leader. `lost` and `on_lost` report the loss before another client can lead, unless the leader's
-    session is destroyed. Each leader has a higher `token` than the one before.
+    leader. `lost` and `on_lost` report the loss before another client can lead. Each leader has a
+    higher `token` than the one before.
     """
 
     value: bytes | str = ""

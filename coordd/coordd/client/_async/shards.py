@@ -103,8 +103,8 @@ class AsyncShards:
     async def changes(self) -> AsyncGenerator[ShardChange]:
         """Yield the shards to start with, and then each change. It continues through any outage that
         the membership survives. A lost shard is yielded as `leaving` before another member can gain
-        it, unless its session was destroyed. A later call continues where the earlier one stopped,
-        and repeats the `leaving` shards of a change at which the loop was left.
+        it. A later call continues where the earlier one stopped, and repeats the `leaving` shards of
+        a change at which the loop was left.
 
         Raises: LockLostError if this process is no longer a member, after yielding all its shards
         as `leaving`.

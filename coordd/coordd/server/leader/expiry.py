@@ -22,6 +22,7 @@ from typing import NamedTuple
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
 from coordd.messages.node_check import ALIVE, FAILED
+from coordd.messages.keyspace import is_lease
 from coordd.state.backups.restore import Leftovers
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService
@@ -55,6 +56,8 @@ class SessionTimers:
         self._expiring: set[str] = set()
         self.postponed: dict[str, float] = {}
         """The time of each postponed expiry's next attempt, in the order of the last attempts."""
+        self.destroyed_at: dict[str, Index] = {}
+        """The index of the last entry that was proposed to destroy each session (`note_destruction`)."""
 
     def sync(self, sessions: list[SessionAlive], now: float, among: Set[str] | None = None) -> None:
         """Sync with the state: give new sessions a full TTL, and drop destroyed ones. `among`
@@ -65,6 +68,7 @@ class SessionTimers:
             self._deadline.pop(gone, None)
             self._expiring.discard(gone)
             self.postponed.pop(gone, None)
+            self.destroyed_at.pop(gone, None)
         for session in sessions:
             known = self._alive.get(session.id)
             if known is None or known.create_index != session.create_index:
@@ -85,6 +89,12 @@ class SessionTimers:
             return None
         self._set(session, now)
         return known.ttl_ms
+
+    def note_destruction(self, session: str, index: Index) -> None:
+        """Record a proposed destruction, unless the grace period in the delay of the session's locks
+        covers a slow commit. Leases are exempt too, because a refusal would end a keepalive stream."""
+        if (known := self._alive.get(session)) is not None and not known.grace_ms and not is_lease(session):
+            self.destroyed_at[session] = index
 
     def left_ms(self, session: str, now: float) -> int | None:
         """Return the milliseconds that a session has left, or None as `renew` does."""

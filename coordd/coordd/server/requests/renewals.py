@@ -7,7 +7,8 @@ renewal waits for a read index, in a queue of its own. Unlike a read, it does no
 index is applied, so it is answered between the slices of a long entry.
 
 An agent sends the renewals of all its clients as one batch (`messages/renewals.py`). Each part is
-authorized with its own token, and a denial affects only the session that it concerns.
+authorized with its own token, and a denial affects only the session that it concerns. An etcd user's
+former secret is accepted only here (`state/access/former_secrets.py`).
 """
 
 import math
@@ -17,7 +18,7 @@ from functools import partial
 from itertools import chain
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.errors import DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
+from coordd.errors import BusyError, DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
 from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.keyspace import is_lease
@@ -119,14 +120,15 @@ class Renewals:
         return self._confirm(waiter, renew, now)
 
     def _denials(self, token: str, sessions: tuple[str, ...]) -> Denials:
+        machine, date = self._node.machine, self._authority.date()
         try:
             authorizer = self._authority.of(token)[1]
         except DeniedError as error:
-            return dict.fromkeys(sessions, error.with_traceback(None))
+            denied = (session for session in sessions if not machine.renews_with_former_secret(token, session, date))
+            return dict.fromkeys(denied, error.with_traceback(None))
         if authorizer.unrestricted:
             return {}
         denials: Denials = {}
-        machine, date = self._node.machine, self._authority.date()
         for session in dict.fromkeys(sessions):
             try:
                 for permission in machine.required_to_renew(session, date):
@@ -139,7 +141,9 @@ class Renewals:
 
     def _renew_part(self, part: Renewal, denials: Denials, now: float) -> RenewalResult:
         renew = self._duties.renew
-        ttls_ms = tuple(DENIED if session in denials else renew(session, now) or GONE for session in part.sessions)
+        # An error would fail the whole batch. After DENIED, the agent repeats the renewal on its own.
+        refused = denials.keys() | self._duties.being_destroyed(part.sessions)
+        ttls_ms = tuple(DENIED if session in refused else renew(session, now) or GONE for session in part.sessions)
         lost = self._node.machine.lost_locks(session for session in part.sessions if session not in denials)
         if not part.describe or (identity := self._authority.find(part.token)) is None:
             return RenewalResult(ttls_ms, lost)
@@ -147,6 +151,8 @@ class Renewals:
         return RenewalResult(ttls_ms, lost, tuple(described))
 
     def _renew_sessions(self, part: Renewal, denials: Denials, now: float) -> Renewed:
+        if destroyed := self._duties.being_destroyed(part.sessions) - denials.keys():
+            raise BusyError(f"session {min(destroyed)} is being destroyed: try again")
         reply = reply_of(part.sessions, self._renew_part(part, denials, now))
         if isinstance(reply, NotFoundError):
             raise reply

@@ -16,7 +16,7 @@ from coordd.errors import InvalidError
 from coordd.messages import acl, levels
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
 from coordd.messages.refusals import Conflict, Denied, Invalid, Refused
-from coordd.state.access import invalidation, lookups, permission_changes, token_size
+from coordd.state.access import former_secrets, invalidation, lookups, permission_changes, token_size
 from coordd.state.access.schema import (
     AclSettingsRow,
     PasswordSaltRow,
@@ -455,6 +455,8 @@ def _write_token(rows: Rows, command: AclPutToken) -> None:
         require_other_management_token(rows, {command.accessor})
     new = _token(rows, command)
     rows.tokens.put(new)
+    if old is not None:
+        former_secrets.record_change(rows, old, new)
     invalidation.token(rows, old, new)
     rows.touch("acl")
 
@@ -463,6 +465,7 @@ def drop_token(rows: Rows, accessor: str) -> None:
     invalidation.token(rows, rows.tokens.get(accessor), None)
     rows.tokens.delete(accessor)
     rows.token_details.delete(accessor)
+    former_secrets.drop(rows, accessor)
     rows.touch("acl")
 
 

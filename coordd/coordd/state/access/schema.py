@@ -59,6 +59,15 @@ class TokenDetailsRow(NamedTuple):
     key: str = ""
 
 
+class FormerSecretRow(NamedTuple):
+    """A secret that an etcd user had before a password change (`former_secrets.py`)."""
+
+    secret_sha256: str
+    accessor: str
+    replaced: int
+    """Index of the password change."""
+
+
 class PasswordSaltRow(NamedTuple):
     """The salt of the passwords of etcd's users. There is at most one row, since feature level 7."""
 

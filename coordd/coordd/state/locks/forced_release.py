@@ -16,6 +16,7 @@ from coordd.state.keys.kv import is_locked
 from coordd.state.limits import check_name
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import locks, sessions
+from coordd.state.locks.claims import LOCK_KEY
 from coordd.state.rows import Rows
 from coordd.state.schema import LostLockRow
 
@@ -24,6 +25,8 @@ def apply(rows: Rows, command: ForceLockRelease) -> Done:
     if not command.of_key:
         check_name("lock name", command.name)
     check_name("reason", command.reason, length=256)
+    if command.end_delay:
+        return _end_delay(rows, command)
     if command.of_key:
         return _end_holder_of_key(rows, command)
     holders = [grant for grant in lock_holders.present(rows, command.name) if command.token in (0, grant.token)]
@@ -34,8 +37,16 @@ def apply(rows: Rows, command: ForceLockRelease) -> Done:
         if holder.user:
             rows.lost_locks.put(LostLockRow(session.id, holder.name, holder.token, command.reason, until))
         else:
-            sessions.end(rows, session, early=True)
+            sessions.end(rows, session, sessions.Ending.EARLY)
     return Done(rows.index, ok=bool(holders))
+
+
+def _end_delay(rows: Rows, command: ForceLockRelease) -> Done:
+    if not locks.shorten_delays(rows, command.name, 0, lambda grant: command.token in (0, grant.token)):
+        return Done(rows.index, ok=False)
+    rows.kv_delays.delete(command.name + LOCK_KEY)
+    timeline.note(rows, "lock", command.name, "forced", text=f"its delay was ended: {command.reason}")
+    return Done(rows.index)
 
 
 def _end_holder_of_key(rows: Rows, command: ForceLockRelease) -> Done:
@@ -43,5 +54,5 @@ def _end_holder_of_key(rows: Rows, command: ForceLockRelease) -> Done:
     if row is None or command.token or not is_locked(row.key, row.session):
         return Done(rows.index, ok=False)
     timeline.note(rows, "key", command.name, "forced", text=command.reason)
-    sessions.end(rows, rows.sessions.need(row.session), early=True)
+    sessions.end(rows, rows.sessions.need(row.session), sessions.Ending.EARLY)
     return Done(rows.index)

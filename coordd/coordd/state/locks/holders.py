@@ -143,6 +143,17 @@ def past(rows: Rows, name: str) -> list[LockGrantRow]:
     return rows.lock_grants.select("WHERE name = ? AND ended > 0 ORDER BY token DESC", (name,))
 
 
+def last(rows: Rows, name: str) -> LockGrantRow:
+    """Return the lock's newest grant, or an empty one if that was pruned."""
+    newest = rows.lock_grants.select("WHERE name = ? ORDER BY token DESC LIMIT 1", (name,))
+    return next(iter(newest), LockGrantRow(name, 0, ""))
+
+
+def delayed_slots(rows: Rows, name: str) -> list[LockGrantRow]:
+    """Return the past holders that still occupy a slot."""
+    return rows.lock_grants.select(f"{_TAKEN} AND ended > 0 ORDER BY token", (name,))
+
+
 def _share(rows: Rows, name: str, session: str) -> LockGrantRow | None:
     """Return the session's grant of a shared lock or semaphore, or None."""
     if not rows.lock_grants.count:

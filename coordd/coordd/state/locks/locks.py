@@ -4,7 +4,8 @@ A lock is exclusive, shared, or a counting semaphore. For example, s1 holds `nig
 fencing token 812, the index of the log entry that granted it. s2 waits, and gets the token 840 when
 s1 releases. Storage that has seen 840 can reject a late write from s1 with 812. If s1 had died
 instead, the lock would be unavailable for its session's lock delay, 15 s by default, because s1 may
-still be working.
+still be working. If its session had been destroyed, s1 would not know, so the delay would last until
+its TTL has passed or it releases the lock (`locks/sessions.py`).
 
 **Order.** A request for one or more locks joins each lock's queue with one sequence number, the
 index of its entry. It is granted atomically once it heads all those queues and no holder excludes
@@ -19,6 +20,8 @@ before it runs. From level 13 on, commands that use keys leave that to the next 
 **Keys.** From level 2 on, the key `NAME/.lock` that `consul lock NAME` acquires is the same lock
 (`locks/keys.py`). Before level 5 locks are exclusive, and a request names one lock.
 """
+
+from collections.abc import Callable
 
 from coordd import limits
 from coordd.messages import levels
@@ -222,7 +225,7 @@ def _check_held(rows: Rows, session: str, more: int) -> int:
 def _give_back(rows: Rows, name: str, session: str) -> bool:
     """Release the session's lock and cancel its wait. Return whether it held or waited for the
     lock."""
-    knows = _note_known(rows, name, session)
+    knows = _note_known(rows, name, session) or _note_stopped(rows, name, session, None)
     waited = _stop_waiting(rows, name, session)
     held = lock_holders.held(rows, name, session) if session else None
     if held is not None:
@@ -234,6 +237,7 @@ def _give_back_grant(rows: Rows, name: str, session: str, token: Index, queued_u
     """Like `_give_back`, but only for the grant with this token, and a request up to this index."""
     lost = rows.lost_locks.get(session, name)
     knows = lost is not None and lost.token == token and _note_known(rows, name, session)
+    knows = knows or _note_stopped(rows, name, session, token)
     waiter = lock_waits.waiting(rows, name, session)
     waited = waiter is not None and abs(waiter.sequence) <= queued_until and _stop_waiting(rows, name, session)
     held = lock_holders.held(rows, name, session) if session else None
@@ -259,14 +263,50 @@ def _note_known(rows: Rows, name: str, session: str) -> bool:
     return True
 
 
-def release_session(rows: Rows, session: str, until: int) -> int:
-    """Free all locks of a session that has ended, from `until` on. Returns how many there were."""
+def _note_stopped(rows: Rows, name: str, session: str, token: Index | None) -> bool:
+    """Accept the release by a holder whose session has ended. Only that session's lock delay remains,
+    which the lock's key records. Return whether the lock's delay has become shorter."""
+    if rows.feature_level < levels.REVOCATION_DELAY or rows.sessions.get(session) is not None:
+        return False
+    delay = rows.kv_delays.get(name + lock_claims.LOCK_KEY)
+    until = delay.delayed_until if delay is not None else 0
+
+    def is_released(grant: LockGrantRow) -> bool:
+        return bool(grant.user) and grant.session == session and token in (None, grant.token)
+
+    return shorten_delays(rows, name, until, is_released)
+
+
+def shorten_delays(rows: Rows, name: str, until: int, is_selected: Callable[[LockGrantRow], bool]) -> bool:
+    """Let the delays after the selected past holders end at `until`, or now if that is 0. Return whether
+    any of them was longer."""
+    lock = rows.locks.get(name)
+    if lock is None or lock.holder:
+        return False
+    slots = [slot for slot in lock_holders.delayed_slots(rows, name) if slot.place_until > until and is_selected(slot)]
+    for slot in slots:
+        rows.lock_grants.put(slot._replace(place_until=until))
+    if lock.delayed_until > until and is_selected(lock_holders.last(rows, name)):
+        rows.locks.put(lock._replace(delayed_until=until))
+    elif not slots:
+        return False
+    _touch(rows, name)
+    rows.unsettled.add(name)
+    return True
+
+
+def release_session(rows: Rows, session: str, until: int, noticed_by: int) -> int:
+    """Free all locks of a session that has ended, from `until` on. Locks that were taken with
+    `AcquireLocks` also wait for `noticed_by`. Returns how many there were."""
     requests = lock_waits.requests_of(rows, session)
     for request in requests:
         _leave(rows, request)
     held = lock_holders.of_session(rows, session)
     for holder in held:
-        free(rows, holder, until, "session ended")
+        if until and holder.user and rows.feature_level >= levels.REVOCATION_DELAY:  # for `_note_stopped`
+            kv.extend_delay(rows, holder.name + lock_claims.LOCK_KEY, until)
+            rows.due(until)
+        free(rows, holder, max(until, noticed_by) if holder.user else until, "session ended")
     if rows.lost_locks.count:
         for lost in rows.lost_locks.select("WHERE session = ? ORDER BY name", (session,)):
             rows.lost_locks.delete(session, lost.name)

@@ -6,7 +6,9 @@ only a TTL, and expires after one TTL. Invalidation releases or deletes its keys
 and starts the lock delay.
 
 A restore invalidates all sessions `early`, and holders notice only when a renewal fails. So their
-keys and locks are not granted again until the TTL of the last renewal has passed.
+keys and locks are not granted again until the TTL of the last renewal has passed. From feature level
+19 on, the same delay follows every other end but an expiry. It applies only to locks that were taken
+with `AcquireLocks`, because Consul's and etcd's clients end a session to hand their locks on.
 
 One event can invalidate thousands of sessions with a thousand keys each. From feature level 4 on,
 each command does a bounded amount of that work and defers the rest (`ending_sessions`). Deferred
@@ -15,6 +17,7 @@ commands that end sessions continue that work, so it never shares the revision o
 """
 
 from collections.abc import Iterable, Set
+from enum import IntFlag
 from typing import NamedTuple
 
 from coordd import limits
@@ -38,6 +41,17 @@ _MAX_CHECKS = limits.SESSION_CHECKS.size
 _MAX_DELAY_MS = 1 << 53
 _UNAWARE_MS = 15_000
 """How long the holder of a session without a TTL may take to notice that it was ended early."""
+
+
+class Ending(IntFlag):
+    """Why a session ends. `ending_sessions.early` stores the flags of a deferred session."""
+
+    EXPIRED = 0
+    """The holder has stopped by its own clock."""
+    EARLY = 1
+    """A restore or a forced release, which delays all keys and locks."""
+    REVOKED = 2
+    """The session was destroyed, or has lost its node or a check."""
 
 
 class SessionAlive(NamedTuple):
@@ -121,7 +135,7 @@ def expire(rows: Rows, command: ExpireSessions) -> Done:
     for session_id, create_index in command.sessions:
         session = rows.sessions.get(session_id)
         if session is not None and session.create_index == create_index:
-            end(rows, session, early=command.early)
+            end(rows, session, Ending.EARLY if command.early else Ending.EXPIRED)
     return Done(rows.index)
 
 
@@ -135,7 +149,7 @@ def end_holders(rows: Rows) -> None:
 def end_all(rows: Rows) -> None:
     """End all sessions early. None is left to later commands."""
     for session in rows.sessions.select("ORDER BY id"):
-        _end_now(rows, session, early=True)
+        _end_now(rows, session, Ending.EARLY)
 
 
 def end_archived(rows: Rows) -> None:
@@ -220,20 +234,26 @@ def end_waiting(rows: Rows) -> None:
         for waiting in rows.ending_sessions.select("ORDER BY id LIMIT ?", (rows.chunk,)):
             if rows.released >= rows.chunk:
                 return
-            _end_now(rows, rows.sessions.need(waiting.id), early=bool(waiting.early))
+            _end_now(rows, rows.sessions.need(waiting.id), Ending(waiting.early))
 
 
-def end(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
-    waiting = rows.ending_sessions.get(session.id)
-    early = early or (waiting is not None and waiting.early > 0)
+def end(rows: Rows, session: SessionRow, ending: Ending = Ending.REVOKED) -> None:
+    ending = _at_level(rows, ending)
+    if (waiting := rows.ending_sessions.get(session.id)) is not None:
+        ending |= waiting.early
     if rows.feature_level >= levels.CHUNKED_WORK and rows.released >= rows.chunk:
-        rows.ending_sessions.put(EndingSessionRow(session.id, int(early)))
+        rows.ending_sessions.put(EndingSessionRow(session.id, int(ending)))
     else:
-        _end_now(rows, session, early=early)
+        _end_now(rows, session, ending)
 
 
-def _end_now(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
-    until = lock_delay_end(rows.now, session.lock_delay_ms)
+def _at_level(rows: Rows, ending: Ending) -> Ending:
+    return ending if rows.feature_level >= levels.REVOCATION_DELAY else ending & Ending.EARLY
+
+
+def _end_now(rows: Rows, session: SessionRow, ending: Ending) -> None:
+    until, early = lock_delay_end(rows.now, session.lock_delay_ms), Ending.EARLY in ending
+    noticed_by = surely_known(rows, session) if Ending.REVOKED in ending else 0
     if early:
         until = max(until, surely_known(rows, session))
     rows.sessions.delete(session.id)
@@ -242,7 +262,7 @@ def _end_now(rows: Rows, session: SessionRow, *, early: bool = False) -> None:
     _touch(rows, session.id)
     rows.ending_sessions.delete(session.id)
     rows.released += 1 + kv.release_session(rows, session.id, session.behavior, until, early=early)
-    rows.released += locks.release_session(rows, session.id, until)
+    rows.released += locks.release_session(rows, session.id, until, noticed_by)
     prepared_queries.delete_of_session(rows, session.id)
     _fail_session_checks(rows, session)
 
@@ -256,7 +276,7 @@ def _fail_session_checks(rows: Rows, session: SessionRow) -> None:
     session_checks.charge_scan(rows, rows.sessions.scalar("count(*)", "WHERE node = ?", (session.node,)))
     for bound in _bound_to(rows, session.node, {check.id for check in checks}):
         if rows.ending_sessions.get(bound.id) is None:
-            rows.ending_sessions.put(EndingSessionRow(bound.id, 0))
+            rows.ending_sessions.put(EndingSessionRow(bound.id, int(_at_level(rows, Ending.REVOKED))))
     session_checks.set_status(rows, checks, "critical", f"Session '{session.id}' is invalid")
 
 

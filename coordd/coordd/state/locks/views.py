@@ -6,6 +6,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
+from coordd.messages.keyspace import is_lease
 from coordd.messages.lock import (
     ListSessionLocks,
     LockEnd,
@@ -45,6 +46,7 @@ def named(rows: Rows, query: ListLocks) -> list[LockRow]:
 def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
     holders = lock_holders.present(rows, row.name) if rows.feature_level >= levels.LOCK_GRANTS else []
     waiters = rows.lock_waiters.select("WHERE name = ? ORDER BY sequence", (row.name,))
+    slots = [] if row.holder else lock_holders.delayed_slots(rows, row.name)
     return LockInfo(
         row.name,
         row.holder or (holders[0].session if holders else ""),
@@ -54,6 +56,7 @@ def lock(rows: Rows, row: LockRow, past: bool, clock: WallClock) -> LockInfo:
         lock_waits.slot_limit(rows, row.name) or 0,
         tuple(_holder(grant, clock) for grant in holders),
         tuple(_past(grant, clock) for grant in lock_holders.past(rows, row.name)) if past else (),
+        delay_end=clock(max([row.delayed_until, *(slot.place_until for slot in slots)])),
     )
 
 
@@ -84,7 +87,17 @@ def of_session(rows: Rows, query: ListSessionLocks, authorizer: Authorizer, acce
         tuple(SessionLock(row.name, row.token, bool(row.shared), row.places) for row in held if may_see(row.name)),
         tuple(entry for entry in waiting if may_see(entry.name)),
         tuple(entry for entry in lost(rows, session) if may_see(entry.name)),
+        query.check_destroy and _is_safe_to_destroy(rows, session, held, authorizer),
     )
+
+
+def _is_safe_to_destroy(rows: Rows, session: str, held: list[LockGrantRow], authorizer: Authorizer) -> bool:
+    """Return whether the session holds only locks from `AcquireLocks`, even among those that the token can't see."""
+    row = rows.sessions.get(session)
+    if rows.feature_level < levels.REVOCATION_DELAY or row is None or not owners.may_look_up(rows, authorizer, row.node):
+        return False
+    locked = not is_lease(session) and rows.kv.column("1", f"WHERE session = ? AND {LOCKED_KEY} LIMIT 1", (session,))
+    return not locked and all(grant.user for grant in held)
 
 
 def lost(rows: Rows, session: str) -> tuple[LostLock, ...]:

@@ -42,11 +42,10 @@ def with_token(cli: Cli, server: SmallCluster, directory: Path, *readable: str) 
     ("commands", "advice"),
     [
         ([LockAcquire("job", "mine")], "lock release job --token "),
-        ([AcquireLocks("other", SHARED), AcquireLocks("mine", SHARED)], "lock release job --token "),
         ([KvPut("job/.lock", b"", acquire="mine")], "lock release job --token "),
         ([KvPut("app/leader", b"", acquire="mine")], "lock release app/leader --key "),
     ],
-    ids=["exclusive", "second-shared", "consul-lock", "consul-key"],
+    ids=["lock-acquire", "consul-lock", "consul-key"],
 )
 def test_session_of_a_holder_needs_force(cli: Cli, server: SmallCluster, commands: list[Command], advice: str) -> None:
     for command in commands:
@@ -60,6 +59,7 @@ def test_session_of_a_holder_needs_force(cli: Cli, server: SmallCluster, command
 def test_advised_release_spares_the_other_holders(cli: Cli, server: SmallCluster) -> None:
     for name in ("other", "mine"):
         server.seed(AcquireLocks(name, SHARED))
+    server.seed(KvPut("leader", b"", acquire="mine"))
     cli(*cli("session", "destroy", "mine", status=1).split("`")[1].split()[1:])
     holders = json.loads(cli.stdout("lock", "info", "job", "-o", "json"))["holders"]
     assert [holder["session"] for holder in holders] == ["other"]
@@ -80,17 +80,48 @@ def test_session_without_locks_is_destroyed(cli: Cli, server: SmallCluster, comm
 
 
 @pytest.mark.parametrize("readable", ["", "lock session", "key session"])
-def test_token_that_cannot_list_all_locks_needs_force(
+def test_restricted_token_needs_no_force_for_an_empty_session(
     cli: Cli, server: SmallCluster, tmp_path: Path, readable: str
 ) -> None:
     restricted = with_token(cli, server, tmp_path, *readable.split())
-    assert "--force" in restricted("session", "destroy", "mine", status=4)
-    assert restricted.stdout("session", "destroy", "mine", "--force") == "session mine has ended\n"
+    assert restricted.stdout("session", "destroy", "mine") == "session mine has ended\n"
 
 
-def test_token_that_lists_all_locks_needs_no_force(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
-    restricted = with_token(cli, server, tmp_path, "lock", "key", "session")
-    assert restricted("session", "destroy", "mine") == "session mine has ended\n"
+def test_session_with_a_hidden_key_needs_force(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    server.seed(KvPut("hidden", b"", acquire="mine"))
+    refusal = with_token(cli, server, tmp_path)("session", "destroy", "mine", status=4)
+    assert "--force" in refusal
+    assert "hidden" not in refusal
+
+
+def contend(server: SmallCluster) -> None:
+    """Let the session `holder` take the lock `job`, and `other` wait for it."""
+    server.seed(CreateSession("holder", "", ttl_ms=3_600_000, lock_delay_ms=0, node_checks=()))
+    for session in ("holder", "other"):
+        server.seed(AcquireLocks(session, (WantedLock("job"),), wait_ms=7_200_000))
+
+
+def holder(cli: Cli) -> str:
+    return str(json.loads(cli.stdout("lock", "info", "job", "-o", "json"))["holder"])
+
+
+def test_destroyed_holder_delays_its_lock_until_an_operator_ends_the_delay(cli: Cli, server: SmallCluster) -> None:
+    contend(server)
+    assert "DELAY" not in cli.stdout("lock", "list").upper()
+    cli("session", "destroy", "holder")
+    assert "DELAY" in cli.stdout("lock", "list").upper()
+    release = "lock", "release", "job", "--reason", "its host is off"
+    assert "--end-delay" in cli(*release, status=3)
+    assert holder(cli) == ""
+    cli(*release, "--end-delay")
+    assert "no delay" in cli(*release, "--end-delay", status=3)
+    assert holder(cli) == "other"
+
+
+def test_force_hands_the_lock_on_at_once(cli: Cli, server: SmallCluster) -> None:
+    contend(server)
+    cli("session", "destroy", "holder", "--force")
+    assert holder(cli) == "other"
 
 
 def test_absent_session_needs_no_permission_on_locks(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:

@@ -106,6 +106,21 @@ def test_denied_renewal_does_not_extend_the_session(guarded: RequestHarness) -> 
     run_until(guarded, lambda: not guarded.node.machine.has_session("one"), 3.0)
 
 
+def test_session_is_not_renewed_while_its_destruction_is_uncommitted(server: RequestHarness) -> None:
+    """The delay of its locks counts from the proposal."""
+    for session in ("s", "other"):
+        create_session(server, session)
+    failing = c.Transaction((c.Step(change=c.DestroySession("s")), c.Step(change=c.KvPut("a", b"", cas=7))))
+    server.peers_respond = False
+    server.write(failing)
+    request = batch(Renewal("", ("s", "other")))
+    assert expect(Renewed, server.request(request)).results == (RenewalResult((DENIED, 10_000)),)
+    assert expect(Error, server.request(RenewSession("s"))).code == "busy"
+    server.peers_respond = True
+    run_until(server, lambda: server.node.machine.applied == server.last_index)
+    assert expect(Renewed, server.request(request)).results == (RenewalResult((10_000, 10_000)),)
+
+
 def test_batch_describes_only_sessions_that_the_token_may_read(guarded: RequestHarness) -> None:
     request = batch(*(Renewal(token, ("one",), ("one", "")) for token in ("one", "", "unknown")))
     results = expect(Renewed, guarded.request(request, token="root")).results

@@ -36,7 +36,8 @@ class Beliefs:
     def __init__(self, cluster: SimulatedCluster, fail: Callable[[str, str], None]) -> None:
         self.current: list[Belief] = []
         self.fail = fail
-        self.destroyed_sessions: set[str] = set()
+        self.exempt_sessions: set[str] = set()
+        """Destroyed sessions whose locks are handed on at once."""
         self.is_restored = False
         """Whether a restore has begun."""
         self.cluster = cluster
@@ -52,7 +53,7 @@ class Beliefs:
         holders = [
             each
             for each in self.current
-            if each.name == belief.name and each.session not in self.destroyed_sessions and not is_excused(each)
+            if each.name == belief.name and each.session not in self.exempt_sessions and not is_excused(each)
         ]
         if len(holders) > limit and not all(each.is_shared for each in holders):
             who = ", ".join(f"{each.app.name} for {time.monotonic() - each.since:.2f} s" for each in holders)

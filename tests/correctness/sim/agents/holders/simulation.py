@@ -27,7 +27,7 @@ from tests.correctness.sim.agents.cluster import TUNING, SimulatedCluster
 from tests.correctness.sim.agents.faults import Faults
 from tests.correctness.sim.agents.holders.apps import HTTP, SOCKET, THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Beliefs
-from tests.correctness.sim.agents.holders.programs import PROGRAMS
+from tests.correctness.sim.agents.holders.programs import PROGRAMS, Semaphore
 from tests.correctness.sim.agents.holders.proxy import MAX_DELAY_S
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.agents.server import ServerOptions
@@ -116,7 +116,7 @@ class _Simulation:
                 app.loop.call_later(rng.uniform(0.8, 1.0) * _FAULTS_S, app.stop)
                 if app.kind != SOCKET and rng.happens(0.3):
                     app.loop.call_later(rng.uniform(0, _FAULTS_S / 2), app.proxy.cut_off, rng.uniform(0, _FAULTS_S / 2))
-            if rng.happens(0.2):
+            if rng.happens(0.5):
                 group.create_task(self._destroy_session(rng.branch("destroy")))
             if rng.happens(0.3):
                 group.create_task(self._restore(rng.branch("restore")))
@@ -129,7 +129,8 @@ class _Simulation:
         if self._beliefs.current:
             belief = rng.choice(self._beliefs.current)
             belief.app.record_fault("session destroyed")
-            self._beliefs.destroyed_sessions.add(belief.session)
+            if type(self._program) is Semaphore:  # without fencing, it follows Consul's protocol
+                self._beliefs.exempt_sessions.add(belief.session)
             with contextlib.suppress(CoorddError):
                 await self._cluster.client().write(DestroySession(belief.session))
 
