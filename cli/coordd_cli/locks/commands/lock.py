@@ -232,14 +232,15 @@ def run(
 @app.command("list")
 @command
 def list_(call: Call, prefix: Prefix = "") -> None:
-    """List locks that have holders or waiters, and keys that are locked through Consul's API (?acquire=)."""
+    """List locks that have holders, waiters or a delay, and keys that are locked through Consul's API (?acquire=)."""
     result = call.link.read(ListLocks(prefix=prefix, keys=True, semaphores=True), Locks)
     locks = [entry for entry in result.locks if entry.name.startswith(prefix)]
     if not locks and prefix.endswith("*"):
         raise UsageError(f"no lock begins with {prefix!r}, because the * is not a wildcard; write {prefix[:-1]!r}")
     rows = [lock_document(entry) for entry in locks]
     kind = ["kind"] if any(entry.key for entry in locks) else []
-    call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind])
+    delay = ["delay_end"] if any(entry.delay_end for entry in locks) else []
+    call.render.rows(rows, ["name", "holder", "token", "waiting", "held_by", "purpose", *kind, *delay])
 
 
 @app.command("info")
@@ -286,6 +287,13 @@ def release(
             "--key", help="Release the key NAME, locked through Consul's API, even if there is also a lock NAME."
         ),
     ] = False,
+    end_delay: Annotated[
+        bool,
+        typer.Option(
+            "--end-delay",
+            help="Only end the delay after a former holder. If that holder still runs, it overlaps with the next one.",
+        ),
+    ] = False,
 ) -> None:
     """Force the release of a lock, and report the reason to its holder. Writes with its fencing token are rejected
     from then on.
@@ -295,13 +303,32 @@ def release(
     """
     if key and token:
         raise UsageError("a key has no fencing token: give --key or --token")
+    if end_delay:
+        if key:
+            raise UsageError("--end-delay applies to locks, and can't be combined with --key")
+        _end_delay(call, ForceLockRelease(name, reason, token, end_delay=True))
+        return
     done = Done(0, ok=False) if key else call.link.write(ForceLockRelease(name, reason, token), Done)
     if not done.ok and not token and (key or _is_locked_key(call, name)):
         done = call.link.write(ForceLockRelease(name, reason, of_key=True), Done)
     if not done.ok:
         _refuse_semaphore(call, name)
-        raise NotFoundError(f"nobody holds lock {name!r}" + (f" under token {token}" if token else ""))
+        under = f" under token {token}" if token else ""
+        raise NotFoundError(f"nobody holds lock {name!r}{under}{_delay_hint(call, name)}")
     call.render.done(f"lock {name} was taken from its holder", name=name, index=done.index)
+
+
+def _end_delay(call: Call, release: ForceLockRelease) -> None:
+    name, done = release.name, call.link.write(release, Done)
+    if not done.ok:
+        raise NotFoundError(f"lock {name!r} has no delay" + (f" after token {release.token}" if release.token else ""))
+    call.render.done(f"the delay of lock {name} has ended", name=name, index=done.index)
+
+
+def _delay_hint(call: Call, name: str) -> str:
+    if not any(entry.delay_end for entry in call.link.read(ListLocks(name), Locks).locks):
+        return ""
+    return ", but it waits for a former holder to stop. If you are sure that the holder has stopped, add --end-delay"
 
 
 def _is_locked_key(call: Call, name: str) -> bool:
