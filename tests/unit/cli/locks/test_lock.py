@@ -253,8 +253,10 @@ def test_destroyed_session_terminates_the_command_before_the_next_renewal(cli: C
     process = start("a", *kind.split(), "--", "sh", "-c", "echo $$; exec sleep 600")
     pid = int(first_line(process))
     (session,) = json.loads(cli.run("session", "list", "--output", "json").stdout)
-    assert "coordctl lock release" in cli("session", "destroy", session["id"], status=1)
-    done = cli.run("session", "destroy", session["id"], "--force")
+    force = ["--force"] if kind == "--limit 2" else []
+    if force:
+        assert "coordctl lock release" in cli("session", "destroy", session["id"], status=1)
+    done = cli.run("session", "destroy", session["id"], *force)
     assert (done.returncode, done.stdout) == (0, f"session {session['id']} has ended\n")
     _, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, errors.count("was lost")) == (6, 1), errors
