@@ -60,7 +60,13 @@ from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
 from tests.support.error_texts import without_reasons
 from tests.support.state.harness import LOCK_FLAGS, SECOND, entry
-from tests.unit.state import story_authors, story_history_cap, story_join_policies, story_revocations, story_session_owners
+from tests.unit.state import (
+    story_authors,
+    story_history_cap,
+    story_join_policies,
+    story_revocations,
+    story_session_owners,
+)
 from tests.unit.state.random_logs import random_command, random_steps
 
 DIRECTORY = Path(__file__).with_name("recorded")

@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from coordd.messages.archive import ClearRestore
 from coordd.messages.command import Deregister, ExpireClients, ExpireSessions, NodeStatus, SetNodeStatus
-from coordd.messages.node_check import ALIVE, FAILED
 from coordd.messages.keyspace import is_lease
+from coordd.messages.node_check import ALIVE, FAILED
 from coordd.state.backups.restore import Leftovers
 from coordd.state.locks.sessions import SessionAlive
 from coordd.state.services.health import CriticalService

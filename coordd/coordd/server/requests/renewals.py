@@ -18,7 +18,15 @@ from functools import partial
 from itertools import chain
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.errors import BusyError, DeniedError, InvalidError, NoLeaderError, NotFoundError, RequestError, TimedOutError
+from coordd.errors import (
+    BusyError,
+    DeniedError,
+    InvalidError,
+    NoLeaderError,
+    NotFoundError,
+    RequestError,
+    TimedOutError,
+)
 from coordd.fair_queue import FairQueue
 from coordd.messages.client import Renewed, RenewSession
 from coordd.messages.keyspace import is_lease

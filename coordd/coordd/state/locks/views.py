@@ -94,7 +94,11 @@ def of_session(rows: Rows, query: ListSessionLocks, authorizer: Authorizer, acce
 def _is_safe_to_destroy(rows: Rows, session: str, held: list[LockGrantRow], authorizer: Authorizer) -> bool:
     """Return whether the session holds only locks from `AcquireLocks`, even among those that the token can't see."""
     row = rows.sessions.get(session)
-    if rows.feature_level < levels.REVOCATION_DELAY or row is None or not owners.may_look_up(rows, authorizer, row.node):
+    if (
+        rows.feature_level < levels.REVOCATION_DELAY
+        or row is None
+        or not owners.may_look_up(rows, authorizer, row.node)
+    ):
         return False
     locked = not is_lease(session) and rows.kv.column("1", f"WHERE session = ? AND {LOCKED_KEY} LIMIT 1", (session,))
     return not locked and all(grant.user for grant in held)

@@ -19,7 +19,9 @@ TTL_MS = 600_000
 
 
 def set_password(server: RequestHarness, user: str, secret: str, expires: int = 0) -> None:
-    cas = max((token.modify_index for token in result_of(server.node.machine, Tokens, ListTokens(user)).tokens), default=0)
+    cas = max(
+        (token.modify_index for token in result_of(server.node.machine, Tokens, ListTokens(user)).tokens), default=0
+    )
     grants, method = Grants(("all",)), "builtin/etcd-user"
     command = AclSetToken(user, hashed(secret), user, grants=grants, expires=expires, method=method, cas=cas)
     server.write_all(command, token="root")

@@ -78,7 +78,7 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) 
         "deleted_ranges",
     }
     transient = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
-    transient |= {"lock_grants", "lock_requests", "lost_locks", "held_keys"}
+    transient |= {"lock_grants", "lock_requests", "lost_locks", "held_keys", "former_secrets"}
     transient |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
     cluster_bound = {
         "admission",
