@@ -57,7 +57,7 @@ def test_lock_delay_after_the_end_of_a_session(state: StateHarness) -> None:
     state.grant(LockAcquire("l", second, WAIT))
     state.done(DestroySession(first))
     over = state.time + 5 * SECOND
-    assert lock(state) == LockInfo("l", "", 0, (LockWaiter(second, state.time + 60 * SECOND),), over)
+    assert lock(state) == LockInfo("l", "", 0, (LockWaiter(second, state.time + 60 * SECOND),), over, delay_end=over)
     assert state.machine.lock_deadlines() == over
     assert state.grant(LockAcquire("l", third)) == LockGrant(state.index)
     state.tick(4.9)
