@@ -40,6 +40,8 @@ class LockModel:
     waiters: list[Waiter] = field(default_factory=list)
     lost: dict[tuple[str, str], Grant] = field(default_factory=dict)
     last: dict[str, int] = field(default_factory=dict)
+    lock_delays: dict[str, int] = field(default_factory=dict)
+    """When the last lock delay of each lock ends."""
 
     def let_time_pass(self, now: int) -> None:
         self.grants = [grant for grant in self.grants if not grant.until or grant.until > now]
@@ -151,11 +153,22 @@ class LockModel:
             ]
         return bool(taken)
 
-    def end(self, session: str, until: int) -> None:
+    def release_after_end(self, now: int, command: ReleaseLocks) -> bool:
+        """Shorten the delays after an ended session to the lock delays."""
+        is_shortened = False
+        for grant in self.grants:
+            until = max(now, self.lock_delays.get(grant.wanted.name, 0))
+            if grant.session == command.session and grant.wanted.name in command.names and grant.until > until:
+                grant.until, is_shortened = until, True
+        self.let_time_pass(now)
+        return is_shortened
+
+    def end(self, session: str, until: int, noticed_by: int) -> None:
         self.waiters = [waiter for waiter in self.waiters if waiter.session != session]
         for grant in self.grants:
             if grant.session == session and not grant.until:
-                grant.until = until or -1
+                grant.until = max(until, noticed_by) or -1
+                self.lock_delays[grant.wanted.name] = max(until, self.lock_delays.get(grant.wanted.name, 0))
         self.grants = [grant for grant in self.grants if grant.until >= 0]
         self.lost = {key: grant for key, grant in self.lost.items() if key[0] != session}
 

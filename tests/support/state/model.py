@@ -141,7 +141,7 @@ class Model:
                 self.sessions[command.id] = command
                 return self.done()
             case c.DestroySession(session):
-                self.end(session)
+                self.end(session, is_revoked=self.level >= 19)
                 return self.done()
             case c.LockAcquire():
                 return self.acquire(command)
@@ -155,6 +155,8 @@ class Model:
                 return self.cancel(name, session)
             case c.AcquireLocks():
                 return self.acquire_several(command)
+            case c.ReleaseLocks(session) if self.level >= 19 and session not in self.sessions:
+                return self.done(ok=self.many.release_after_end(self.now, command))
             case c.ReleaseLocks():
                 return self.done(ok=self.many.release(command))
             case c.ForceLockRelease():
@@ -217,7 +219,7 @@ class Model:
             del self.pairs[command.key]
         return self.done()
 
-    def end(self, name: str) -> None:
+    def end(self, name: str, *, is_revoked: bool = False) -> None:
         session = self.sessions.pop(name, None)
         if session is None:
             return
@@ -229,7 +231,7 @@ class Model:
                     del self.pairs[key]
                 else:
                     self.pairs[key] = replace(pair, session="", modified=self.index, version=pair.version + 1)
-        self.many.end(name, until)
+        self.many.end(name, until, self.now + session.ttl_ms * MS if is_revoked else 0)
         for lock in self.locks.values():
             lock.queue = [waiter for waiter in lock.queue if waiter[0] != name]
             if lock.holder == name:
