@@ -103,11 +103,13 @@ def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
     restarted.close()
 
 
-def test_random_lock_requests_match_the_model() -> None:
+@pytest.mark.parametrize("level", [6, 19])
+def test_random_lock_requests_match_the_model(level: int) -> None:
     """The model knows only `AcquireLocks`, so other ways to lock are skipped."""
     rng, time = seeded_rng(), SECOND
     machine, model, tokens = open_state(), Model(), dict[str, int]()
-    machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 6), time))])
+    machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, level), time))])
+    model.level = level
     for index in range(2, 2 * STEPS):
         drawn = random_lock_command(rng, tokens)
         if not isinstance(
