@@ -39,7 +39,7 @@ from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
 from coordd.state.services import drains, extension_fields, health, ownership
-from coordd.state.services.check_rows import touch_instance, touch_service
+from coordd.state.services.check_rows import definition_of, touch_instance, touch_service
 from coordd.state.topics import fold
 
 MAX_PARTS = limits.REGISTRATION_PARTS.size
@@ -109,6 +109,26 @@ def changes_node(rows: Rows, command: Register) -> bool:
     return new != (old.node_id, old.address, old.meta, old.tagged_addresses) or fields != extension_fields.values_of(
         rows, command.node, "node", ""
     )
+
+
+def changes_only_status(rows: Rows, command: Register) -> bool:
+    """Return whether the command changes the status of existing checks, and nothing else."""
+    command = as_registered(rows, command)
+    if command.services or command.removed_checks or parts_of(command) > MAX_PARTS or changes_node(rows, command):
+        return False
+    details = {entry.id: entry.definition for entry in command.check_details}
+    fields, has_change = extension_fields.by_thing(command.later_fields), False
+    for check in command.checks:
+        old, old_details = rows.checks.get(command.node, check.id), rows.check_details.get(command.node, check.id)
+        if (
+            old is None
+            or msgspec.structs.replace(definition_of(old), status=check.status) != check
+            or details.get(check.id, "") != (old_details.definition if old_details else "")
+            or fields.get(("check", check.id), {}) != extension_fields.values_of(rows, command.node, "check", check.id)
+        ):
+            return False
+        has_change |= old.status != check.status
+    return has_change
 
 
 def renamed_by(rows: Rows, command: Register) -> list[str]:
