@@ -1,26 +1,28 @@
-"""Report what `services register` removes from the service that it replaces."""
+"""Refuse or report what `services register` removes from the service that it replaces."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict
 
-from coordd.errors import CoorddError
+from coordd.client.request_types import expect
+from coordd.errors import ConflictError, CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import CheckDefinition
-from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody
+from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody, RegisterService
 from coordd.messages.named_ports import ports_error, ports_of
 from coordd.messages.query import Checks, Registered
 from coordd.services.check_kinds import SETTINGS
 from coordd.services.service import PORTS, SERVICE, with_defaults
 from coordd_cli.core import losses
-from coordd_cli.core.call import Call
-from coordd_cli.core.connect import Link
+from coordd_cli.core.call import Call, UsageError
 from coordd_cli.services.registration_options import flag
 
 _CHECK_FIELDS = {"interval_ms": "interval", "timeout_ms": "timeout", "notes": "notes"}
 """The settings of a check that an agent reports, with their names in `CheckDefinition`."""
+DROPPABLE = ("checks", "port", "address")
+"""The parts without which clients are sent to a dead instance, or to the wrong place."""
 
 
 class _Loss(NamedTuple):
@@ -30,29 +32,46 @@ class _Loss(NamedTuple):
 
 
 @contextmanager
-def of_service(call: Call, service_id: str, given: Mapping[str, Any]) -> Iterator[None]:
-    """Warn after the block of the fields and checks that the service has lost. `given` has the
-    options of `services register`."""
-    old = _fields(call.link, service_id)
-    old_checks = _checks(call.link, service_id) if old else {}
+def of_service(call: Call, request: RegisterService, given: Mapping[str, Any], drop: Collection[str]) -> Iterator[None]:
+    """Refuse a request that loses one of `DROPPABLE` which `drop` does not name, and warn after the block of
+    other losses. `given` has the options of `services register`. Raises: CoorddError."""
+    if unknown := [part for part in drop if part not in DROPPABLE]:
+        raise UsageError(f"invalid --drop {unknown[0]}: expected checks, port or address")
+    service_id = request.service.id
+    old = _fields(call, service_id)
+    old_checks = _checks(call, service_id) if old else {}
+    _require_kept(request, old, old_checks, drop)
     yield
-    if not old or not (new := _fields(call.link, service_id)):
-        return
-    subject = f"service {service_id}"
-    lost = _lost_fields(call, subject, old, new, given)
-    new_checks = _checks(call.link, service_id)
-    if old_checks is None or new_checks is None:
-        old_checks = new_checks = {}
-    removed = []
-    for check in old_checks.values():
-        kept = new_checks.get(check.id)
-        if kept is None or kept.type != check.type:
-            removed.append(f"the {check.type} check {check.id}")
-        else:
-            lost += _lost_settings(check, kept, given)
-    options = [word for each in lost for word in each.options]
-    losses.warn(call, subject, [each.name for each in lost], losses.repeat_with(*options))
-    losses.warn(call, subject, removed, "a registration replaces the checks, so register the service with them again")
+    with suppress(CoorddError):  # the service is registered, so the command has succeeded
+        if not old or not (new := _fields(call, service_id)):
+            return
+        subject = f"service {service_id}"
+        lost = _lost_fields(call, subject, old | {part: new[part] for part in drop if part in new}, new, given)
+        for check in _checks(call, service_id).values():
+            if (before := old_checks.get(check.id)) and before.type == check.type:
+                lost += _lost_settings(before, check, given)
+        options = [word for each in lost for word in each.options]
+        losses.warn(call, subject, [each.name for each in lost], losses.repeat_with(*options))
+
+
+def _require_kept(
+    request: RegisterService, old: Mapping[str, Any], old_checks: Collection[str], drop: Collection[str]
+) -> None:
+    """Raises: ConflictError."""
+    lost = {
+        part: f"its {part} {old[part]}"
+        for part in ("port", "address")
+        if old.get(part) and not getattr(request.service, part)
+    }
+    if len(old_checks) > len(request.checks):
+        lost["checks"] = f"{'some of ' if request.checks else ''}its checks ({', '.join(old_checks)})"
+    if unnamed := {part: text for part, text in lost.items() if part not in drop}:
+        options = " ".join(f"--drop {part}" for part in unnamed)
+        several = "; only a file or the HTTP API can give several checks" if len(old_checks) > 1 else ""
+        raise ConflictError(
+            f"service {request.service.id} would lose {' and '.join(unnamed.values())}, so nothing was changed: "
+            f"a registration replaces the whole instance, so give all its options again, or add {options}{several}"
+        )
 
 
 def _lost_fields(
@@ -94,25 +113,22 @@ def _options(option: str, value: object) -> list[str]:
     return [word for item in (value if isinstance(value, list | tuple) else [value]) for word in (option, str(item))]
 
 
-def _read(link: Link, request: LocalBody) -> object:
-    with suppress(CoorddError):
-        return link.local(request, ReadResult, losses.READ_TIMEOUT_S).value
-    return None
+def _read[T](call: Call, request: LocalBody, kind: type[T]) -> T:
+    """Read without the note about filtered results: a token can't replace a service that it can't read."""
+    return expect(call.link.local(request, ReadResult).value, kind)
 
 
-def _fields(link: Link, service_id: str) -> dict[str, Any]:
-    """Return a service's fields by name, or nothing if it is unknown or can't be read."""
-    reply = _read(link, ListLocalServices(with_owners=True))
-    for entry in reply.services if isinstance(reply, Registered) else ():
-        if entry.service.id == service_id:
+def _fields(call: Call, service_id: str) -> dict[str, Any]:
+    """Return a service's fields by name, or nothing if there is none that the caller could replace."""
+    for entry in _read(call, ListLocalServices(with_owners=True), Registered).services:
+        if entry.service.id == service_id and not entry.file:
             ports = tuple(port.encode() for port in ports_of(entry.later))
             return asdict(entry.service) | with_defaults(entry.later) | {PORTS.name: ports}
     return {}
 
 
-def _checks(link: Link, service_id: str) -> dict[str, CheckDefinition] | None:
-    """Return the checks of a service by id, or None if they can't be read."""
-    reply = _read(link, ListLocalChecks(service_id))
-    if not isinstance(reply, Checks):
-        return None
-    return {info.check.id: info.check for info in reply.checks if info.check.service_id == service_id}
+def _checks(call: Call, service_id: str) -> dict[str, CheckDefinition]:
+    """Return the checks that a registration of the service replaces, by id."""
+    checks = _read(call, ListLocalChecks(service_id, only_requested=True), Checks).checks
+    # An agent of 0.10 ignores `only_requested`.
+    return {info.check.id: info.check for info in checks if info.check.type != "maintenance"}

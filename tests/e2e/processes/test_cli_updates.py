@@ -1,4 +1,4 @@
-"""An option that an update omits keeps its field, or coordctl reports the loss and how to restore it."""
+"""An option that an update omits keeps its field, or coordctl refuses the update, or reports how to undo the loss."""
 
 import json
 import re
@@ -28,6 +28,7 @@ class Site:
     """Names the agent and the token only in options, so a printed command must repeat them."""
     client: Client
     directory: Path
+    agent: AgentProcess
 
     def run(self, line: str, status: int = 0) -> str:
         """Return standard error."""
@@ -69,7 +70,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             cli("datacenter", "join", str(directory / "invitation"))
             # A server lists a datacenter from its next tick on, and a repeated join relies on that list.
             wait_for(lambda: json.loads(run_coordctl(remote, "-o", "json", "datacenter", "list")), "far to list it")
-            yield Site(cli, client, directory)
+            yield Site(cli, client, directory, agent)
 
 
 class Update(NamedTuple):
@@ -85,7 +86,7 @@ def repeated(command: str, omitted: str, show: str, lost: str = "") -> Update:
 
 
 FULL = "--management --policy a --policy builtin/agent --role a --service-identity web --node-identity h"
-SERVICE = "--tag x --tag 'y z' --port 80 --meta k=v --weight-warning 0 --enable-tag-override --failover far"
+SERVICE = "--tag x --tag 'y z' --meta k=v --weight-warning 0 --enable-tag-override --failover far"
 UPDATES = [
     Update(f"acl token update t {FULL}", "acl token update t --description ''", "acl token list"),
     Update(f"acl token update t {FULL}", "acl token update t --role a --management", "acl token list"),
@@ -103,14 +104,14 @@ UPDATES = [
         "services register web",
         SERVICE,
         "services list --local",
-        "its tags, its port, its meta, its weight_warning, its enable_tag_override, its failover",
+        "its tags, its meta, its weight_warning, its enable_tag_override, its failover",
     ),
     repeated(f"services register web --ttl 1h {SERVICE}", "", "services list --local"),
     repeated(
-        "services register api",
+        "services register api --drop port",
         "--named-port a=1 --named-port b=2=default",
         "services list --local",
-        "its port, its ports",
+        "its ports",
     ),
     repeated("services register db --ttl 1h", "--check-notes n", "checks list --local", "its check's notes"),
     repeated("maint --enable", "--reason kernel", "maint"),
@@ -145,9 +146,36 @@ def test_registration_warns_if_a_named_port_replaces_the_port(site: Site) -> Non
         assert " lost " not in site.run(f"services register shop {options}")
 
 
-def test_registration_names_a_removed_check(site: Site) -> None:
-    site.run("services register checked --ttl 1h")
-    assert "lost the ttl check service:checked" in site.run("services register checked")
+@pytest.mark.parametrize(
+    ("part", "options"),
+    [("checks", "--ttl 1h"), ("port", "--port 80"), ("port", "--named-port a=1"), ("address", "--address 10.0.0.9")],
+)
+def test_registration_drops_checks_port_and_address_only_if_it_says_so(site: Site, part: str, options: str) -> None:
+    def state() -> object:
+        return site.state("services list --local"), site.state("checks list --local")
+
+    site.run(f"services register kept {options}")
+    before = state()
+    other = "port" if part == "checks" else "checks"
+    for wrong in ("", f"--drop {other}"):
+        assert f"--drop {part}" in site.run(f"services register kept --tag v2 {wrong}", 1)
+    assert state() == before
+    assert f"lost its {part}\n" not in site.run(f"services register kept --drop {part}")
+    assert state() != before
+    site.run("services register kept")
+
+
+def test_registration_counts_only_the_checks_that_it_replaces(site: Site) -> None:
+    site.run("services register counted --ttl 1h")
+    site.run("services maintenance on counted")
+    check = {"check": {"id": "extra", "name": "extra", "service_id": "counted", "ttl": "1h"}}
+    (file := site.agent.services_dir / "extra.json").write_text(json.dumps(check))
+    site.run("reload")
+    site.run("services register counted --tcp 127.0.0.1:1 --interval 1h --check-id other")
+    assert "extra" in str(site.state("checks list --local --service counted"))
+    file.unlink()
+    site.run("reload")
+    site.run("services deregister counted")
 
 
 def test_registration_prints_what_restores_the_timing_of_its_check(site: Site) -> None:

@@ -81,8 +81,21 @@ Local = Annotated[bool, typer.Option("--local", help="List the agent's local ent
 @services.command("register")
 @command
 @with_registration_options
-def register(call: Call, name: Annotated[str, typer.Argument(help="The service's name.")], **given: Any) -> None:
+def register(
+    call: Call,
+    name: Annotated[str, typer.Argument(help="The service's name.")],
+    drop: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="checks|port|address",
+            help="Allow the registered instance to lose this part if you omit it. May be repeated.",
+        ),
+    ] = None,
+    **given: Any,
+) -> None:
     """Register a service with this host's agent, replacing any service with the same id.
+
+    Without --drop, it refuses to leave that service with fewer checks, or without its port or address.
 
     The agent stores the token with the service, so the one from `coordctl login` is not used.
     """
@@ -97,8 +110,9 @@ def register(call: Call, name: Annotated[str, typer.Argument(help="The service's
             raise UsageError(f"{tag!r} is a list: repeat --tag for each tag, or define a tag with a comma in a file")
     if any(_may_mean_check_timeout(call, check) for check in checks):
         call.render.note("warning: --timeout limits this command's request; to limit the check, use --check-timeout")
-    with registrations.of_service(call, service.id, given):
-        reply = call.link.local(RegisterService(service, checks, later), Ok)
+    request = RegisterService(service, checks, later)
+    with registrations.of_service(call, request, given, drop or ()):
+        reply = call.link.local(request, Ok)
     if reply.refusal:
         raise _refused(service.id, reply.refusal)
     _print_result(call, f"service {service.id} is registered", service.id, reply)
