@@ -38,7 +38,6 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay, shows_agent_down
-from coordd_agent.catalog.written_ids import WrittenIds
 from coordd_agent.containers.engine import ContainerEngine
 from coordd_agent.deps import Deps
 from coordd_agent.dns.resolver import Resolver
@@ -137,7 +136,8 @@ class Agent:
             run,
             on_claimed=lambda: self._node_claimed(run),
             describe=self._describe_host,
-            written_ids=WrittenIds(settings.data_dir),
+            directory=settings.data_dir,
+            rename=identity.saved.rename,
             can_number_writes=lambda: self._client.is_registered,
             on_stall_change=lambda: self._overlay.stall_changed(),
         )
@@ -493,6 +493,7 @@ class Agent:
                 on_token=self._control.enrolled,
                 host_proofs=self._deps.host_proofs(),
                 is_renamed=self._is_renamed,
+                has_new_node=lambda: self._anti_entropy.was_claimed,
             )
             self._metrics.enrolment = enrolment
             self._start(self._keep_enrolled(enrolment))

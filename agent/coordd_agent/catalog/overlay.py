@@ -73,11 +73,14 @@ def shows_agent_down(node: str, query: object, cached: QueryResult | None) -> bo
 class _Snapshot:
     """This host's state, indexed for queries. `refused` are the ids of services that the catalog rejects."""
 
-    def __init__(self, node: LocalNode, registry: Registry, refused: Collection[str]) -> None:
+    def __init__(
+        self, node: LocalNode, registry: Registry, refused: Collection[str], has_pending_tags: Callable[[str], bool]
+    ) -> None:
         entry, later = local_entry(node, registry), registry.later_fields()
         self.entry = entry
         self.checks = {info.check.id: info for info in entry.checks}
         self._refused = refused
+        self._has_pending_tags = has_pending_tags
         self._services = {info.service.id: replace(info, later=later[info.service.id]) for info in entry.services}
         self._by_name: defaultdict[str, list[ServiceInfo]] = defaultdict(list)
         self._by_owner: defaultdict[str, list[CheckInfo]] = defaultdict(list)
@@ -147,7 +150,7 @@ class _Snapshot:
         if cached is None:
             return HealthEntry(node, service, tuple(checks))
         definition, old = service.service, {info.check.id: info for info in cached.checks}
-        if definition.enable_tag_override:
+        if self._has_catalog_tags(definition.id):
             definition = replace(definition, tags=cached.service.service.tags)
         updated = tuple(
             self._with_catalog_tags(_updated(old.get(info.check.id), info), definition.tags) for info in checks
@@ -156,8 +159,11 @@ class _Snapshot:
 
     def _with_catalog_tags(self, info: CheckInfo, tags: tuple[str, ...]) -> CheckInfo:
         """Return the check with these service tags, if the catalog may override the registered ones."""
-        owner = self._services.get(info.check.service_id)
-        return replace(info, service_tags=tags) if owner is not None and owner.service.enable_tag_override else info
+        return replace(info, service_tags=tags) if self._has_catalog_tags(info.check.service_id) else info
+
+    def _has_catalog_tags(self, service_id: str) -> bool:
+        info = self._services.get(service_id)
+        return info is not None and info.service.enable_tag_override and not self._has_pending_tags(service_id)
 
 
 def _updated(cached: CheckInfo | None, local: CheckInfo) -> CheckInfo:
@@ -241,7 +247,6 @@ class LocalOverlay:
     @property
     def _snapshot(self) -> _Snapshot:
         if self._cached_snapshot is None:
-            self._cached_snapshot = _Snapshot(
-                self._anti_entropy.node, self._registry, self._anti_entropy.refused_services
-            )
+            sync = self._anti_entropy
+            self._cached_snapshot = _Snapshot(sync.node, self._registry, sync.refused_services, sync.has_pending_tags)
         return self._cached_snapshot

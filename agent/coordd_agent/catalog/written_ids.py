@@ -7,19 +7,14 @@ kept too, because a restore can bring them back.
 Only an agent whose reads are filtered saves the ids in its data directory.
 """
 
-import asyncio
-import logging
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from coordd.errors import StorageError
 from coordd.types import Index
 from coordd_agent.catalog.diff import CatalogId
-from coordd_agent.services.store import read_small, write_durably
-
-log = logging.getLogger(__name__)
+from coordd_agent.catalog.state_file import StateFile
 
 FILE = "written-ids.json"
 MAX_REMOVED = 256
@@ -42,13 +37,11 @@ class _Saved(msgspec.Struct, frozen=True):
 class WrittenIds:
     def __init__(self, directory: Path | None = None) -> None:
         """Load the saved ids. Without a directory, nothing is saved."""
-        self._path = directory / FILE if directory is not None else None
-        self._saved = _load(self._path) if self._path is not None else _Saved()
-        self._has_failed = False
-        self.lineage = self._saved.lineage
-        self.present = set(self._saved.present)
+        self._file = StateFile(directory, FILE, _Saved())
+        self.lineage = self._file.content.lineage
+        self.present = set(self._file.content.present)
         """The ids that may be in the catalog of this lineage."""
-        self._removed = self._saved.removed
+        self._removed = self._file.content.removed
 
     def update(self, present: set[CatalogId]) -> None:
         if present != self.present:
@@ -64,23 +57,6 @@ class WrittenIds:
     async def save(self) -> None:
         """Write the file if it lacks an id. An id too many only costs a needless removal after a
         restart. An error is logged, and the next call tries again."""
-        if self._path is None or (self.lineage == self._saved.lineage and self.present <= set(self._saved.present)):
-            return
-        content = _Saved(self.lineage, tuple(sorted(self.present)), self._removed)
-        try:
-            await asyncio.to_thread(write_durably, self._path, msgspec.json.encode(content))
-        except StorageError as error:
-            if not self._has_failed:
-                log.warning("not saved: %s", error)
-            self._has_failed = True
-        else:
-            self._saved, self._has_failed = content, False
-
-
-def _load(path: Path) -> _Saved:
-    try:
-        content = read_small(path)
-        return msgspec.json.decode(content, type=_Saved) if content else _Saved()
-    except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-        log.warning("%s is not used: %s", path, error)
-        return _Saved()
+        saved = self._file.content
+        if self.lineage != saved.lineage or not self.present <= set(saved.present):
+            await self._file.save(_Saved(self.lineage, tuple(sorted(self.present)), self._removed))

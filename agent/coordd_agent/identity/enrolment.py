@@ -83,8 +83,10 @@ class Enrolment:
         on_token: Callable[[str], None],
         host_proofs: tuple[str, ...] = (),
         is_renamed: bool = False,
+        has_new_node: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`on_token` is called with the secret once it is valid."""
+        """`on_token` is called with the secret once it is valid. The former node stays until `has_new_node`
+        is true, because anti-entropy takes its drains first."""
         self.problem = ""
         self.tried = asyncio.Event()
         """Set when the first attempt has ended. Requests before that would be denied."""
@@ -94,7 +96,7 @@ class Enrolment:
         self._join_file, self._datacenter = join_file, datacenter
         self._runs, self._host_proofs = (run.id, *run.before), host_proofs
         self._on_token = on_token
-        self._is_renamed = is_renamed
+        self._is_renamed, self._has_new_node = is_renamed, has_new_node
         self._had_token = bool(identity.saved.token)
         self._is_enrolling = False
         """Whether the secret is known to be unusable: it is new, or the cluster has rejected it."""
@@ -122,7 +124,7 @@ class Enrolment:
                 if identity.action == "none":
                     self._finish()
                     return False
-                if identity.action == "deregister" and observed.former and self._saved.rename:
+                if identity.action == "deregister" and observed.former and self._saved.rename and self._has_new_node():
                     await self._deregister(observed.former.name, self._saved.rename.former_token)
                 elif identity.action == "enrol" and time.monotonic() >= retry_at:
                     retry_at = time.monotonic() + backoff.next_with_jitter()

@@ -32,10 +32,11 @@ from coordd.messages.command import (
 )
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory, lease_session
+from coordd.messages.query import Checks, ListChecks
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
-from tests.support.agents import coordctl_output, run_coordctl
+from tests.support.agents import AgentProcess, coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import BALLAST, free, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -130,6 +131,28 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
         assert all(server.running for server in cluster.servers)
         wait_for(lambda: any("no space left" in server.log for server in cluster.servers), "the reason in a log")
         assert_no_write_lost(cluster, writers)
+
+
+def test_health_follows_the_checks_while_all_disks_are_full(tmp_path: Path) -> None:
+    with small_disks(tmp_path, 3) as cluster, AgentProcess(cluster, "h1") as agent:
+
+        def is_stored(status: str, output: str) -> bool:
+            checks = retry(lambda: client.read(ListChecks(service="web"))).value
+            assert isinstance(checks, Checks)
+            return [(info.check.status, info.check.output) for info in checks.checks] == [(status, output)]
+
+        agent.start()
+        agent.register("web", status="passing")
+        with cluster.client(timeout=2.0) as client:
+            ballast = [fill(server) for server in cluster.servers]
+            write_until_refused(client)
+            wait_for(lambda: all((cluster.info(each) or {}).get("disk_full") for each in cluster.servers), "full disks")
+            for verb, status in (("fail", "critical"), ("pass", "passing")):
+                run_coordctl(cluster, "checks", verb, "service:web", "--note", verb, agent=agent)
+                wait_for(partial(is_stored, status, ""), f"the status {status}")
+            for path in ballast:
+                path.unlink()
+            wait_for(partial(is_stored, "passing", "pass"), "the output")
 
 
 def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> None:

@@ -2,13 +2,9 @@
 
 import asyncio
 import dataclasses
-import io
-from collections.abc import Awaitable, Callable
 
 import pytest
 
-from coordd.backups.archive_file import ArchiveWriter
-from coordd.client.recipes import archives
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Coordinates, ListCoordinates, NodeCatalog
 from coordd.server.requests import client_handler
@@ -29,6 +25,7 @@ from tests.unit.agent.support.whole_agent import (
     in_catalog,
     put,
     register,
+    save,
     start_agent,
 )
 
@@ -38,13 +35,6 @@ pytestmark = pytest.mark.slow
 async def is_token_known(host: SimulatedHost) -> bool:
     """Make the agent look up the token, which it can't do while it is cut off."""
     return (await host.http("GET", "/v1/agent/services", token=OWNER)).status == 200
-
-
-async def save(cluster: SimulatedCluster) -> Callable[[], Awaitable[object]]:
-    """Take a backup, and return the function that restores it."""
-    client, writer = cluster.client(), ArchiveWriter(io.BytesIO())
-    backup = writer.unpacked(await client.follow(archives.save(writer)))
-    return lambda: client.follow(archives.restore(backup.meta.info, backup.chunks()))
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -80,7 +80,7 @@ async def _register(request: Request) -> Answer[bytes]:
         specs = tuple(map(local.with_existing_status, with_unique_ids(known, service.id, checks)))
         return register(known, service, specs, keep_checks=not replace, as_consul=True, token=token, later=wanted.later)
 
-    await local.change(authorized(authorize, change))
+    await local.change(authorized(authorize, change), service.id)
     return Answer()
 
 

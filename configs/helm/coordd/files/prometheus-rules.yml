@@ -269,8 +269,8 @@ groups:
         keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "The disks of {{ $value }} servers are full: writes are refused, and health is frozen"
-          description: "Instances that fail now stay in DNS. `coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
+          summary: "The disks of {{ $value }} servers are full: writes are refused"
+          description: "New instances and maintenance don't reach DNS. `coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
           runbook_url: docs/troubleshooting.md#a-full-disk
 
       - alert: CoorddExpiryPostponed
@@ -280,7 +280,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} leases or sessions can't expire: the servers' disks have no space for that"
-          description: "Their keys and locks remain. While writes are refused, health is frozen too. Delete keys, or make the volumes larger."
+          description: "Their keys and locks remain. Delete keys, or make the volumes larger."
           runbook_url: docs/troubleshooting.md#a-full-disk
 
       - alert: CoorddDiskLow

@@ -23,6 +23,7 @@ from coordd.messages.client import BatchResults, Error, ReplyBody, Written
 from coordd.messages.command import Done, Failure
 from coordd.messages.keyspace import Deleted, KvOutcome, PutDone, TxnResult
 from coordd.messages.query import Transacted
+from coordd.messages.reasons import NO_SPACE
 from coordd.messages.write_batch import MAX_WRITES
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
 from coordd.server.deps import AppliedBatch
@@ -43,7 +44,7 @@ def refusal_error(refusal: Refusal, hint: str = "") -> RequestError:
     if refusal is Refusal.NOT_LEADER:
         return NotLeaderError("this server does not lead", hint)
     if refusal is Refusal.NO_SPACE:
-        return BusyError(f"{refusal.value}, or on those of most servers: {hint or 'free some'}")
+        return BusyError(f"{refusal.value}, or on those of most servers: {hint or 'free some'}", reason=NO_SPACE)
     return BusyError(f"{refusal.value}: try again")
 
 

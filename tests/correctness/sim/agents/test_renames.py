@@ -1,18 +1,24 @@
 """Renames and clones of enrolled agents on hosts with the same machine id, over several minutes."""
 
 import asyncio
+import itertools
 import shutil
+import time
 from dataclasses import replace
 
 import pytest
 
+from coordd.access.authorizer import ALLOW_ALL
 from coordd.access.builtin import JOIN
 from coordd.access.sealing import hash_of
+from coordd.messages import drain
 from coordd.messages.acl import AclSetToken
-from coordd.messages.command import AclDeleteToken
+from coordd.messages.command import AclDeleteToken, SetDrain
+from coordd.messages.query import Checks, Health, ListChecks, ServiceHealth
 from coordd_agent.services.persistence import kept_token
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
+from tests.support.state.harness import result_of
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +95,58 @@ async def test_renaming_back_does_not_revive_a_deleted_token(cluster: SimulatedC
     await rename("h1")
     assert (await host.http("GET", "/v1/acl/token/self", token=secret)).status == 403
     assert secret not in saved  # a clone or an earlier release would enrol it
+
+
+def drains_of(cluster: SimulatedCluster, node: str) -> dict[str, str]:
+    checks = result_of(cluster.leader.machine, Checks, ListChecks(node), ALLOW_ALL).checks
+    return drain.reasons(info.check for info in checks)
+
+
+async def register_web(cluster: SimulatedCluster, host: SimulatedHost) -> None:
+    assert (await host.http("PUT", "/v1/agent/service/register", {"Name": "web"}, token=cluster.token)).status == 200
+
+
+def healthy_nodes(cluster: SimulatedCluster) -> list[str]:
+    entries = result_of(cluster.leader.machine, Health, ServiceHealth("web"), ALLOW_ALL).entries
+    return [entry.node.node for entry in entries if entry.status != "critical"]
+
+
+@pytest.mark.parametrize("service_id", ["", "web"])
+@pytest.mark.parametrize(("name", "enrols"), list(itertools.product(["h2", "H1"], [False, True])))
+async def test_renamed_host_keeps_its_drains(
+    cluster: SimulatedCluster, name: str, enrols: bool, service_id: str
+) -> None:
+    host = await (start_original(cluster) if enrols else cluster.start_agent("h1"))
+    await register_web(cluster, host)
+    await cluster.client().write(SetDrain("h1", service_id, "repair"))
+    await host.stop()
+    await asyncio.sleep(20)  # the former node has failed, so the agent may remove it at once
+    host.settings = replace(host.settings, node=name)
+    starting, deadline = asyncio.create_task(host.start()), time.monotonic() + 10
+    while not (starting.done() and drains_of(cluster, name)) and time.monotonic() < deadline:
+        assert not healthy_nodes(cluster)
+        await asyncio.sleep(0.001)
+    await starting
+    await asyncio.sleep(20)
+    assert drains_of(cluster, name) == {service_id: "repair"}
+    assert (await host.http("GET", "/v1/catalog/node/h1", token=cluster.token)).json is None or name == "H1"
+    await cluster.client().write(SetDrain(name, service_id))
+    await host.kill()
+    await host.start()
+    await asyncio.sleep(20)
+    assert healthy_nodes(cluster) == [name]
+
+
+async def test_drain_of_an_absent_instance_outlasts_a_rename_and_a_restart(cluster: SimulatedCluster) -> None:
+    host = await cluster.start_agent("h1")
+    await register_web(cluster, host)
+    await cluster.client().write(SetDrain("h1", "web", "repair"))
+    await host.http("PUT", "/v1/agent/service/deregister/web")
+    for name in ("h2", "h2", "h3"):
+        await host.kill()
+        host.settings = replace(host.settings, node=name)
+        await host.start()
+        await asyncio.sleep(5)
+    await register_web(cluster, host)
+    assert drains_of(cluster, "h3") == {"web": "repair"}
+    assert not healthy_nodes(cluster)

@@ -1,8 +1,12 @@
 """A whole agent `h1` with a restricted token, and its entry in the catalog."""
 
+import io
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.backups.archive_file import ArchiveWriter
+from coordd.client.recipes import archives
 from coordd.messages.node_check import REFUSED_CHECK
 from coordd.messages.query import Catalog, NodeCatalog
 from coordd.services.check_kinds import NODE_CHECK
@@ -34,6 +38,13 @@ async def put(host: SimulatedHost, path: str, body: object = b"") -> None:
 async def register(host: SimulatedHost, name: str, *checks: str, **fields: Any) -> None:
     definitions = [{"CheckID": key, "TTL": "1h", "Status": "passing"} for key in checks]
     await put(host, "service/register?replace-existing-checks=true", {"Name": name, "Checks": definitions, **fields})
+
+
+async def save(cluster: SimulatedCluster) -> Callable[[], Awaitable[object]]:
+    """Take a backup, and return the function that restores it."""
+    client, writer = cluster.client(), ArchiveWriter(io.BytesIO())
+    backup = writer.unpacked(await client.follow(archives.save(writer)))
+    return lambda: client.follow(archives.restore(backup.meta.info, backup.chunks()))
 
 
 def in_catalog(cluster: SimulatedCluster) -> dict[str, object]:

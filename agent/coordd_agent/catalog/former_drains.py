@@ -1,0 +1,94 @@
+"""Moves a renamed host's drains to its new node. `coordd/messages/drain.py` describes drains.
+
+The former node is removed with its drains, so the agent saves them before it claims the new name. It
+drains the new node before it registers a service. Only a registered instance can be drained, so such an
+instance is registered together with the drain's effect, and its drain follows.
+"""
+
+import logging
+from pathlib import Path
+
+import msgspec
+
+from coordd.access.host_proofs import FIELD
+from coordd.client import request_types
+from coordd.errors import ConflictError, DeniedError, InvalidError
+from coordd.messages import drain
+from coordd.messages.client import Read, ReadResult
+from coordd.messages.command import Register
+from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes, Query, QueryResult
+from coordd_agent.catalog.diff import CatalogCopy, LocalNode, SyncCommand
+from coordd_agent.catalog.state_file import StateFile
+from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.services.identity import Rename
+
+log = logging.getLogger(__name__)
+
+FILE = "former-drains.json"
+_CALL_S = 10.0
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    reasons: dict[str, str] = {}
+
+
+class FormerDrains:
+    def __init__(self, directory: Path | None, cluster: ClusterClient, rename: Rename | None) -> None:
+        """`rename` is the enrolment that has given this host a new node id, if there is one."""
+        self._file = StateFile(directory, FILE, _Saved())
+        self._cluster = cluster
+        self._rename = rename
+        self._reasons = dict(self._file.content.reasons)
+        """The drains that the new node still lacks, as in `drain.reasons`."""
+
+    async def collect(self, node: LocalNode, known: LocalNode | None) -> None:
+        """Save the drains of this host's former nodes. `known` is the catalog's node of the new name.
+        Raises: CoorddError."""
+        if known is not None and (known.name, known.node_id) == (node.name, node.node_id):
+            return
+        await self._collect(node, node.node_id, self._cluster.token)
+        if self._rename and self._rename.former_id:
+            try:  # the new token may be restricted to the new name
+                await self._collect(node, self._rename.former_id, self._rename.former_token)
+            except DeniedError:
+                await self._collect(node, self._rename.former_id, self._cluster.token)
+        await self._file.save(_Saved(dict(self._reasons)))
+
+    async def _collect(self, node: LocalNode, node_id: str, token: str) -> None:
+        for former in (await self._read(ListNodes(node_id), Nodes, token)).nodes if node_id else ():
+            if former.node_id == node_id and former.node != node.name and _may_be_same_host(former, node):
+                checks = (await self._read(ListChecks(former.node, status="passing"), Checks, token)).checks
+                self._reasons |= drain.reasons(info.check for info in checks)
+
+    async def _read[R: QueryResult](self, query: Query, kind: type[R], token: str) -> R:
+        reply = await self._cluster.ask(request_types.relay(Read(query), token, _CALL_S))
+        return request_types.expect(request_types.expect(reply, ReadResult).value, kind)
+
+    def with_effects(self, command: SyncCommand) -> SyncCommand:
+        """Return the command with the effects of the drains that its services still lack."""
+        if not self._reasons or not isinstance(command, Register):
+            return command
+        effects = [drain.effect(row.id, self._reasons[row.id]) for row in command.services if row.id in self._reasons]
+        checks = {check.id: check for check in (*effects, *command.checks)}  # local maintenance replaces an effect
+        return msgspec.structs.replace(command, checks=tuple(checks.values()))
+
+    async def restore(self, node: str, copy: CatalogCopy) -> None:
+        """Drain the claimed node, and those of its instances that the catalog has. Raises: CoorddError."""
+        for service_id in sorted(self._reasons.keys() & {"", *copy.services}):
+            reason = self._reasons[service_id]
+            try:
+                await self._cluster.write(drain.SetDrain(node, service_id, reason), numbered=False, timeout=_CALL_S)
+            except (ConflictError, InvalidError) as error:
+                log.warning("a drain from before this host's rename is not restored: %s", error)
+            else:
+                copy.drains[service_id] = reason
+            if (check := copy.checks.get(drain.maintenance_id(service_id))) and drain.is_effect(check):
+                del copy.checks[check.id]
+            del self._reasons[service_id]
+        await self._file.save(_Saved(dict(self._reasons)))
+
+
+def _may_be_same_host(former: NodeInfo, node: LocalNode) -> bool:
+    """Return False for the original of a clone, which has another id and none of this host's marks."""
+    theirs, ours = (set(str(each.later.get(FIELD, "")).split()) for each in (former, node))
+    return former.node_id == node.node_id or not (theirs and ours and theirs.isdisjoint(ours))
