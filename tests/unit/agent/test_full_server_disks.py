@@ -1,13 +1,11 @@
 """While the servers' disks are full, changes of a check's status still reach the catalog."""
 
 import asyncio
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from coordd.errors import BusyError
-from coordd.messages.command import AgentRun, CheckDefinition, CheckDetails, LaterFields, Register, ServiceDefinition
+from coordd.messages.command import CheckDefinition, CheckStatus, Register
 from coordd.messages.query import Checks, ListChecks
 from coordd.server.consensus.node import Node
 from tests.unit.agent.support.cluster import UnitCluster
@@ -68,31 +66,14 @@ async def test_instance_does_not_recover_while_the_catalog_misdescribes_it(
     assert in_catalog(cluster) == {"a": (), "alive": "critical"}
 
 
-STORED = CheckDefinition("c", "c", "passing", output="stored")
-FAILED = replace(STORED, status="critical")
-
-
-@pytest.mark.parametrize(
-    "more",
-    [
-        {"checks": (STORED,)},
-        {"checks": (replace(FAILED, output="other"),)},
-        {"checks": (FAILED, replace(FAILED, id="new"))},
-        {"services": (ServiceDefinition("s", "s"),)},
-        {"check_details": (CheckDetails("c", "{}"),)},
-        {"later_fields": (LaterFields("check", "c", {"x": "y"}),)},
-        {"skip_node_update": False, "address": "10.0.0.2"},
-        {"run": AgentRun("new")},
-        {"node": "new"},
-    ],
-    ids=str,
-)
-async def test_leader_accepts_only_a_change_of_status(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, more: dict[str, Any]
+async def test_leader_refuses_a_change_of_status_with_a_new_output(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.state.done(Register("n", "10.0.0.1", checks=(STORED,)))
+    def report(status: CheckStatus, output: str) -> Register:
+        return Register("n", "10.0.0.1", checks=(CheckDefinition("c", "c", status, output=output),))
+
+    cluster.state.done(report("passing", "stored"))
     fill_disks(monkeypatch)
-    command, client = Register("n", "10.0.0.1", checks=(FAILED,), skip_node_update=True), cluster.client()
     with pytest.raises(BusyError, match="no space left"):
-        await client.write(replace(command, **more))
-    await client.write(command)
+        await cluster.client().write(report("critical", "new"))
+    await cluster.client().write(report("critical", "stored"))

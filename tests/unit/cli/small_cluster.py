@@ -13,13 +13,15 @@ from coordd.messages import write_batch
 from coordd.messages.client import (
     Body,
     Error,
+    ReadResult,
     ReplyBody,
     ServersRequest,
     Write,
 )
 from coordd.messages.codec import encode_request
 from coordd.messages.command import Command, command_decoder
-from coordd.messages.local import LocalBody, decode_local_request
+from coordd.messages.local import ListLocalServices, LocalBody, decode_local_request
+from coordd.messages.results import Registered
 from tests.support import fork_server
 from tests.support.server.one_server import OneServer
 from tests.support.waiting import wait_for
@@ -90,6 +92,8 @@ class SmallCluster(Listening):
         for kind in (type(body), type(command)):
             if injected := self.errors.get(kind) or self.replies.get(kind):
                 return self.send(connection, request.id, injected)
+        if body == ListLocalServices(with_owners=True):
+            return self.send(connection, request.id, ReadResult(1, Registered(())))
         if not isinstance(body, Body):
             return self.send(
                 connection, request.id, Error("invalid", f"the test has no reply to {type(body).__name__}")

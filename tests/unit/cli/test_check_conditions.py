@@ -1,10 +1,12 @@
-"""`services register` sends the conditions of an HTTP check to the agent."""
+"""`services register` sends the conditions of an HTTP check to the agent, and drops no check unseen."""
 
 import pytest
 
 from coordd.messages.check import CheckSpec
-from coordd.messages.client import Ok, ReadResult
-from coordd.messages.local import ListLocalServices, RegisterService
+from coordd.messages.client import Error, Ok, ReadResult
+from coordd.messages.command import ServiceDefinition
+from coordd.messages.local import ListLocalChecks, ListLocalServices, RegisterService
+from coordd.messages.query import RegisteredService
 from coordd.messages.results import Registered
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -23,3 +25,11 @@ def test_condition_is_sent_unless_it_is_empty(agent: SmallCluster, agent_cli: Cl
     assert not sent_checks(agent)
     agent_cli(*REGISTER, option, "401")
     assert [getattr(check, option[2:].replace("-", "_")) for check in sent_checks(agent)] == ["401"]
+
+
+@pytest.mark.parametrize("read", [ListLocalServices, ListLocalChecks])
+def test_registration_is_refused_if_the_old_checks_are_unknown(agent: SmallCluster, agent_cli: Cli, read: type) -> None:
+    known = Registered((RegisteredService(ServiceDefinition("web", "web"), ""),))
+    agent.replies |= {RegisterService: Ok(1), ListLocalServices: ReadResult(1, known), read: Error("error", "broken")}
+    assert "broken" in agent_cli(*REGISTER, status=1)
+    assert not sent_checks(agent)
