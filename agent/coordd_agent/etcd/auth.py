@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from msgspec.structs import replace
 
 from coordd import limits
-from coordd.access.builtin import GLOBAL_MANAGEMENT
+from coordd.access.builtin import ETCD_USER, GLOBAL_MANAGEMENT
 from coordd.access.rules import RANGES, KeyRange, parse_stored_rules
 from coordd.access.sealing import hash_of
 from coordd.errors import DeniedError
@@ -58,8 +58,6 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.passwords import Passwords, policy_of, role_names, role_of
 from coordd_agent.etcd.protocol import value_of
 
-USER = "builtin/etcd-user"
-"""Marks the tokens of users (`TokenDetails.method`). The user's name is the token's description."""
 ROOT = "root"
 _MANAGEMENT = str(uuid.uuid5(uuid.NAMESPACE_URL, "etcd root"))
 """Id of the coordd role that grants management permissions to users with etcd's role `root`. Unlike
@@ -217,8 +215,8 @@ async def _auth_response(caller: Caller) -> Message:
 
 
 async def _users(caller: Caller) -> dict[str, TokenInfo]:
-    tokens = (await caller.read(ListTokens(method=USER), Tokens)).tokens
-    users = [token for token in tokens if token.details.method == USER]
+    tokens = (await caller.read(ListTokens(method=ETCD_USER), Tokens)).tokens
+    users = [token for token in tokens if token.details.method == ETCD_USER]
     return {user.description: user for user in sorted(users, key=lambda user: user.create_index)}
 
 
@@ -303,7 +301,7 @@ async def _add_user(caller: Caller, request: Message) -> Message:
         raise already_exists
     secret = await _secret(caller, request.name, "" if request.options.no_password else _new_password(request))
     accessor = str(uuid.uuid5(uuid.NAMESPACE_URL, f"etcd user {request.name}"))
-    added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=USER, cas=0))
+    added = await caller.write(AclSetToken(accessor, hash_of(secret), request.name, method=ETCD_USER, cas=0))
     if not added.ok:
         raise already_exists
     return await _auth_response(caller)
@@ -312,7 +310,9 @@ async def _add_user(caller: Caller, request: Message) -> Message:
 async def _get_user(caller: Caller, request: Message) -> Message:
     """Return the roles of a user. Users may always read their own roles."""
     own = (await caller.read(OwnToken(), Tokens)).tokens if caller.token else ()
-    user = next((token for token in own if token.description == request.name and token.details.method == USER), None)
+    user = next(
+        (token for token in own if token.description == request.name and token.details.method == ETCD_USER), None
+    )
     roles = role_names(_policies_of(user or await _user(caller, request.name)))
     return wire.AuthUserGetResponse(header=await caller.header(), roles=roles)
 
@@ -331,14 +331,14 @@ async def _delete_user(caller: Caller, request: Message) -> Message:
 async def _delete_tokens(caller: Caller, name: str, keep: str = "") -> None:
     """Delete the tokens of a user, except the accessor `keep`. A user has several tokens only if an
     older version was interrupted during a password change."""
-    for token in (await caller.read(ListTokens(method=USER), Tokens)).tokens:
-        if token.details.method == USER and token.description == name and token.accessor != keep:
+    for token in (await caller.read(ListTokens(method=ETCD_USER), Tokens)).tokens:
+        if token.details.method == ETCD_USER and token.description == name and token.accessor != keep:
             await caller.write(AclDeleteToken(token.accessor))
 
 
 async def _change_password(caller: Caller, request: Message) -> Message:
-    """Replace the secret of the user's token. The user still owns its leases, but their keepalive
-    streams carry the old secret. So the leases expire unless a client logs in with the new password."""
+    """Replace the secret of the user's token. The former secret still renews the user's leases
+    (`state/access/former_secrets.py`)."""
     user = await _user(caller, request.name)
     secret = await _secret(caller, request.name, _new_password(request))
     await _delete_tokens(caller, request.name, keep=user.accessor)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, JOIN_METHODS, NAMED
+from coordd.access.builtin import ANONYMOUS, ETCD_USER, GLOBAL_MANAGEMENT, JOIN_METHODS, NAMED
 from coordd.errors import ConflictError, CoorddError, NotFoundError
 from coordd.messages.acl import AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import ListRoles, Roles
@@ -126,7 +126,7 @@ def _warn_of_management_roles(call: Call, old: TokenInfo, new: AclSetToken) -> N
         for role in OptionalReader(call).read(ListRoles(), Roles).roles:
             if role.id in new.roles and GLOBAL_MANAGEMENT in role.grants.policies:
                 revoke = command_line(["etcdctl", "user", "revoke-role", new.description, "root"])
-                is_etcd_root = (new.method, role.name) == ("builtin/etcd-user", "etcd-root")
+                is_etcd_root = (new.method, role.name) == (ETCD_USER, "etcd-root")
                 call.render.note(
                     f"warning: token {old.accessor} is still a management token through the role {role.name}",
                     f"to remove the role, run: {revoke}" if is_etcd_root else "to restrict it, remove that role too",

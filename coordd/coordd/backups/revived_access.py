@@ -6,14 +6,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from coordd.access.builtin import ANONYMOUS
+from coordd.access.builtin import ANONYMOUS, ETCD_USER
 from coordd.backups.archive_file import Archive, expected_rows
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo, RoleInfo
 from coordd.messages.results import PolicyInfo, TokenInfo
 from coordd.state.access import schema
 
-_ETCD_USER = "builtin/etcd-user"
 _Entry: TypeAlias = tuple[tuple[str, str], object]
 """An object's kind and id, and the fields that decide what it permits."""
 
@@ -64,7 +63,7 @@ def _rewritten_etcd_users(rows: dict[str, list[tuple[Any, ...]]], cluster: Clust
     return sorted(
         token.description
         for token in cluster.tokens
-        if token.details.method == _ETCD_USER and indexes.get(token.accessor) not in (None, token.modify_index)
+        if token.details.method == ETCD_USER and indexes.get(token.accessor) not in (None, token.modify_index)
     )
 
 
@@ -89,7 +88,7 @@ def _archived_tokens(rows: dict[str, list[tuple[Any, ...]]], now: int) -> Iterat
         label = f"token {token.accessor}" + (f" ({token.description})" if token.description else "")
         yield (
             (("token", token.accessor), fields),
-            f"etcd user {token.description}" if details.method == _ETCD_USER else label,
+            f"etcd user {token.description}" if details.method == ETCD_USER else label,
         )
 
 

@@ -42,8 +42,8 @@ def elect(
     pass_exit: PASS_EXIT = False,
 ) -> None:
     """One of the hosts that run this is elected, and the others wait in a queue. The command gets its fencing token in
-    COORD_LOCK_TOKEN, and is killed before another host can be elected, or just after if its session is destroyed
-    (exit code 6). Printing the leader requires only read permission on the key NAME/.lock.
+    COORD_LOCK_TOKEN, and is killed before another host can be elected (exit code 6). Printing the leader
+    requires only read permission on the key NAME/.lock.
     """
     if not arguments:
         _show(call, name, follow)

@@ -190,7 +190,7 @@ def run(
 
     This is the same lock as `consul lock NAME` uses: the key NAME/.lock. The command gets its fencing token in
     COORD_LOCK_TOKEN and the lock's name in COORD_LOCK_NAME. It is killed before another client could acquire the
-    lock, or just after if its session is destroyed (exit code 6). With --once, exit code 11 means that it
+    lock (exit code 6). With --once, exit code 11 means that it
     succeeded, but that this was not recorded.
     A DURATION is 500ms, 15s, 10m, 1h30m or 7d; a plain number means seconds.
 

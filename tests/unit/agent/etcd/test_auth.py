@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from coordd.access.builtin import ETCD_USER
 from coordd.access.consul_rules import rules_of
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.client import ReplyBody, Request
 from coordd.messages.command import Command, RegisterClient
 from coordd.messages.query import ListTokens, Tokens
-from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
@@ -95,7 +95,7 @@ async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd
     """The duplicates must go even if the new password equals that of one of them."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
-        etcd.state.done(AclSetToken(accessor, secret, "ann", method=USER))
+        etcd.state.done(AclSetToken(accessor, secret, "ann", method=ETCD_USER))
     await etcd.call("UserChangePassword", name="ann", password="old")
     tokens = await Caller(etcd.backend, "").read(ListTokens(), Tokens)
     assert [token.accessor for token in tokens.tokens] == ["second"]
@@ -260,7 +260,7 @@ async def test_root_role_is_shown_and_revocable_without_its_policy(etcd: EtcdApi
     root, ann = await etcd.login("root", "r"), await etcd.login("ann", "a")
     tokens = (await Caller(etcd.backend, root).read(ListTokens(), Tokens)).tokens
     (user,) = (token for token in tokens if token.description == "ann")
-    etcd.state.done(AclSetToken(user.accessor, b"", "ann", roles=user.details.roles, method=USER))
+    etcd.state.done(AclSetToken(user.accessor, b"", "ann", roles=user.details.roles, method=ETCD_USER))
     assert list((await etcd.call("UserGet", root, name="ann")).roles) == ["root"]
     await etcd.call("UserRevokeRole", root, name="ann", role="root")
     with pytest.raises(EtcdError, match="permission denied"):
