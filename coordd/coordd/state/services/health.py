@@ -1,6 +1,7 @@
 """Checks of nodes and services. When one becomes critical or is removed, sessions bound to it end."""
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import msgspec
@@ -248,13 +249,16 @@ def _bad_services(
 
 def loopback_uses(rows: Rows, authorizer: Authorizer) -> tuple[LoopbackUse, ...]:
     """Return the readable services that have instances with a loopback address on nodes with another, by name."""
-    sees_all = visible.sees_all(authorizer, "node", "service")
-    source = visible.Sql(_MAY_BE_LOOPBACK) if sees_all else visible.instances(authorizer)
+    source = visible.Sql(_MAY_BE_LOOPBACK)
+    if not visible.sees_all(authorizer, "node", "service"):
+        readable = visible.instances(authorizer)
+        source = visible.Sql(f"{readable.text} AND (+address GLOB '127.*' OR +address GLOB '[0:Ll]*')", readable.values)
     of_node = "SELECT nodes.address FROM nodes WHERE nodes.node = services.node"
     statement = f"SELECT name, node, address, ({of_node}) FROM {source.text}"  # noqa: S608  no input
     instances: dict[str, list[tuple[str, str]]] = {}
+    is_loopback_cached = cache(is_loopback)  # a proxy on every host repeats one address
     for name, node, address, node_address in rows.look(statement, source.values):
-        if address and is_loopback(address) and not is_loopback(node_address) and authorizer.sees(node, name):
+        if is_loopback_cached(address) and not is_loopback_cached(node_address) and authorizer.sees(node, name):
             instances.setdefault(name, []).append((node, address))
     return tuple(LoopbackUse(name, *min(uses), len(uses)) for name, uses in sorted(instances.items()))
 

@@ -1,6 +1,8 @@
 """The summary of unhealthy nodes and services agrees with their health queries, and omits hidden rows."""
 
 import random
+from ipaddress import ip_address
+from unittest import mock
 
 import pytest
 
@@ -133,3 +135,17 @@ def test_loopback_address_is_listed_unless_its_node_has_one_too(state: StateHarn
     on_n2 = with_rules('{"service_prefix": {"": "read"}, "node": {"n2": "read"}}')
     assert loopback_uses(state, on_n2) == (LoopbackUse("web", "n2", address, 1),)
     assert loopback_uses(state, with_rules('{"service": {"db": "read"}, "node_prefix": {"": "read"}}')) == ()
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_loopback_search_does_not_parse_each_instances_address(state: StateHarness, is_restricted: bool) -> None:
+    """Parsing is not metered, so the server could not pause it for its heartbeats."""
+    for number in range(50):
+        address = f"10.0.0.{number + 1}"
+        web, proxy = ServiceDefinition("web", "web", address=address), ServiceDefinition("p", "p", address="127.0.0.1")
+        state.done(Register(f"n{number}", address, services=(web, proxy)))
+    rules = '{"service_prefix": {"": "read", "secret": "deny"}, "node_prefix": {"": "read"}}'
+    with mock.patch("coordd.messages.validation.ip_address", wraps=ip_address) as parse:
+        uses = loopback_uses(state, with_rules(rules) if is_restricted else ALLOW_ALL)
+    assert uses == (LoopbackUse("p", "n0", "127.0.0.1", 50),)
+    assert parse.call_count <= 1
