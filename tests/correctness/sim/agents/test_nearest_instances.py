@@ -54,7 +54,7 @@ async def test_instances_are_sorted_for_a_caller_who_may_read_no_node(
     for _ in range(3):
         records = (await host.dns("best.query.consul", "SRV")).rr
         nodes = [str(record.rdata.target).partition(".")[0] for record in records]
-        assert nodes == expected[: max(3, len(nodes))]
+        assert nodes == expected
         for options in ("", "?cached"):
             result = (await host.http("GET", f"/v1/query/best/execute{options}", token="nothing")).json
             assert [entry["Node"]["Node"] for entry in result["Nodes"]] == expected
