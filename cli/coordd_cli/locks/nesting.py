@@ -36,6 +36,7 @@ class OuterHold(NamedTuple):
     process: int
     token: int
     is_semaphore: bool
+    is_shared: bool = False
 
 
 def marker(name: str) -> str:
@@ -55,13 +56,17 @@ def outer_holds(client: Client | HttpClient, wanted: Sequence[WantedLock]) -> di
 
 
 def to_acquire(wanted: Sequence[WantedLock], holds: Mapping[str, OuterHold], wait: float | None) -> list[WantedLock]:
-    """Return the locks that no outer hold covers. Raises: `refusal` if one of them can never be granted."""
+    """Return the locks that no outer hold covers. Raises: `refusal` if one of them can never be granted.
+
+    An exclusive hold covers nothing, because the outer command may go on while the inner one runs in
+    the background.
+    """
     remaining = []
     for lock in wanted:
         hold = holds.get(lock.name)
         if hold is None or (hold.is_semaphore and lock.places > 1):
             remaining.append(lock)
-        elif hold.is_semaphore or lock.places > 1 or not lock.shared:
+        elif hold.is_semaphore or lock.places > 1 or not (lock.shared and hold.is_shared):
             raise refusal(lock.name, hold, wait)
     return remaining
 
@@ -93,7 +98,7 @@ def _read_hold(client: Client | HttpClient, name: str, process: int) -> OuterHol
     for lock in read(ListLocks(name)).locks:
         for holder in lock.holders:
             if (holder.user.host, holder.user.process) == (host, process):
-                return OuterHold(process, holder.token, is_semaphore=lock.places > 1)
+                return OuterHold(process, holder.token, is_semaphore=lock.places > 1, is_shared=holder.shared)
     # Only the session's name identifies the holder of a semaphore without fencing tokens.
     for lock in read(ListLocks(prefix=f"{name}/", keys=True)).locks:
         if lock.name == f"{name}/{lock.holder}" and lock.session_name.endswith(f"({host}, process {process})"):

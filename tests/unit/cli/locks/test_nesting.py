@@ -52,7 +52,9 @@ def lock_row(cli: Cli, name: str) -> dict[str, object]:
         "lock a | lock b | lock a",
         "lock b --also a | lock c --also a",
         "lock a --shared | lock a",
-        "lock a | lock a --shared | lock a --once today",
+        "lock a | lock a --shared",
+        "lock b --also a | lock c --also a --shared",
+        "lock a --shared | lock a --shared | lock a --once today",
         "lock a | lock a --limit 2",
         "lock a --limit 2 | lock a --shared",
         "lock a --limit 2 | lock a --limit 2 | lock a --limit 2",
@@ -71,7 +73,12 @@ def test_nesting_is_detected_without_the_variables(cli: Cli, server: SmallCluste
     assert run(cli, *nested(server, "lock a"), *clear, *nested(server, "lock a"), "true")[0] == 2
 
 
-@pytest.mark.parametrize(("options", "status"), [("", 1), ("--conflict-exit-code 75", 75)])
+def test_background_reader_does_not_run_beside_its_writer(cli: Cli, server: SmallCluster) -> None:
+    script = f"{shlex.join([*nested(server, 'lock a --shared'), 'echo', 'read'])} & wait; echo written"
+    assert run(cli, *nested(server, "lock a"), "sh", "-c", script)[1] == "written\n"
+
+
+@pytest.mark.parametrize(("options", "status"), [("", 1), ("--shared", 1), ("--conflict-exit-code 75", 75)])
 def test_wait_0_reports_a_held_lock(cli: Cli, server: SmallCluster, options: str, status: int) -> None:
     assert run(cli, *nested(server, "lock a", f"lock a --wait 0 {options}"), *SHOW)[:2] == (status, "")
 
@@ -79,9 +86,8 @@ def test_wait_0_reports_a_held_lock(cli: Cli, server: SmallCluster, options: str
 @pytest.mark.parametrize(
     "levels",
     [
-        "lock a | lock a --shared",
         "lock a --shared | lock a --shared",
-        "lock b --also a | lock c | lock a --also b --shared",
+        "lock b --also a --shared | lock c | lock a --also b --shared",
         "lock a --shared | lock a --also b --shared",
     ],
 )
@@ -99,13 +105,14 @@ def test_shared_lock_runs_inside_a_covering_hold_although_a_writer_waits(
 
 
 def test_locks_that_are_not_covered_are_acquired(cli: Cli, server: SmallCluster) -> None:
-    with started(cli, *nested(server, "lock a", "lock b --also a --shared"), "sh", "-c", f"{SHOW[2]}; cat") as process:
+    script = f"{SHOW[2]}; cat"
+    with started(cli, *nested(server, "lock a --shared", "lock b --also a --shared"), "sh", "-c", script) as process:
         token = wait_for(lambda: lock_row(cli, "b").get("token"))
         assert process.communicate("", TIMEOUT_S)[0] == f"b {token}\n"
 
 
 def test_covered_command_has_the_usual_exit_codes(cli: Cli, server: SmallCluster) -> None:
-    outer, inner = nested(server, "lock a"), nested(server, "lock a --shared")
+    outer, inner = nested(server, "lock a --shared"), nested(server, "lock a --shared")
     assert run(cli, *outer, *inner, "sh", "-c", "exit 7")[0] == 7
     inner.remove("--pass-exit")
     assert run(cli, *outer, *inner, "sh", "-c", "exit 7")[0] == 1
