@@ -83,9 +83,9 @@ def run_locked(
             outer, left = outages.connect(call, name, wait, lambda: nesting.outer_holds(call.link.client, wanted))
             remaining = nesting.to_acquire(wanted, outer, wait)
             outer_token = 0 if wanted[0] in remaining else outer[name].token
-            # Enclosing commands on all hosts may hold every slot of a semaphore, so don't wait forever.
-            outer_slot = outer.get(name) if wanted[0] in remaining and wait is None else None
-            held = create(remaining, 0.0 if outer_slot else left) if remaining else None
+            # A second hold could wait forever: for a slot that enclosing commands hold, or after a queued writer.
+            first_hold = outer.get(name) if remaining == [wanted[0]] and wait is None else None
+            held = create(remaining, 0.0 if first_hold else left) if remaining else None
             with Supervisor(
                 arguments, variables, grace, [nesting.marker(lock.name) for lock in remaining]
             ) as supervisor:
@@ -97,8 +97,8 @@ def run_locked(
                 except AgentUnreachableError as error:
                     raise outages.unreachable(name, wait, error) from None
                 except LockHeldError:
-                    if outer_slot:
-                        raise nesting.refusal(name, outer_slot, wait) from None
+                    if first_hold:
+                        raise nesting.refusal(name, first_hold, wait) from None
                     raise
                 return _run_and_release(call, held, supervisor, once, ttl, outer_token)
         except _Interrupted as interrupt:

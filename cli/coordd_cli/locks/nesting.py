@@ -11,6 +11,7 @@ A Python program that holds a lock has no guard. Its children wait as usual, bec
 the lock while they run.
 """
 
+import os
 import socket
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from coordd.client import Client
     from coordd.client.http_client import HttpClient
 
+_CAP_KILL = 1 << 5
+
 
 class OuterHold(NamedTuple):
     """An enclosing command's hold of a lock."""
@@ -46,12 +49,12 @@ def marker(name: str) -> str:
 
 
 def outer_holds(client: Client | HttpClient, wanted: Sequence[WantedLock]) -> dict[str, OuterHold]:
-    """Return the nested locks by name. Only a name that a guard has causes a request."""
-    holds = {}
+    """Return the nearest hold of each nested lock, by name. Only a name that a guard has causes a request."""
+    holds: dict[str, OuterHold] = {}
     for arguments, parent in _ancestors():
         for lock in wanted:
             if marker(lock.name).encode() in arguments and (hold := _read_hold(client, lock.name, parent)):
-                holds[lock.name] = hold
+                holds.setdefault(lock.name, hold)
     return holds
 
 
@@ -59,7 +62,7 @@ def to_acquire(wanted: Sequence[WantedLock], holds: Mapping[str, OuterHold], wai
     """Return the locks that no outer hold covers. Raises: `refusal` if one of them can never be granted.
 
     An exclusive hold covers nothing, because the outer command may go on while the inner one runs in
-    the background.
+    the background. Nor does a hold whose guard can't kill this process when the lock is lost.
     """
     remaining = []
     for lock in wanted:
@@ -68,6 +71,8 @@ def to_acquire(wanted: Sequence[WantedLock], holds: Mapping[str, OuterHold], wai
             remaining.append(lock)
         elif hold.is_semaphore or lock.places > 1 or not (lock.shared and hold.is_shared):
             raise refusal(lock.name, hold, wait)
+        elif not _may_kill_us(hold.process):
+            remaining.append(lock)
     return remaining
 
 
@@ -88,6 +93,16 @@ def _ancestors() -> Iterator[tuple[list[bytes], int]]:
             parent = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
             yield (process / "cmdline").read_bytes().split(b"\0"), parent
             process = Path(f"/proc/{parent}")
+
+
+def _may_kill_us(process: int) -> bool:
+    """Return whether a process may signal this one. After `sudo`, it usually may not."""
+    try:
+        lines = Path(f"/proc/{process}/status").read_bytes().splitlines()
+    except OSError:
+        return False
+    status = {name: values for name, *values in map(bytes.split, lines)}
+    return int(status[b"Uid:"][0]) == os.getuid() or bool(int(status[b"CapEff:"][0], 16) & _CAP_KILL)
 
 
 def _read_hold(client: Client | HttpClient, name: str, process: int) -> OuterHold | None:

@@ -104,6 +104,23 @@ def test_shared_lock_runs_inside_a_covering_hold_although_a_writer_waits(
             assert (holder.returncode, writer.wait(TIMEOUT_S)) == (0, 0)
 
 
+@pytest.mark.needs("root", "setpriv")
+@pytest.mark.parametrize(("capabilities", "holders"), [("+kill", 1), ("-kill", 2)])
+def test_shared_command_that_the_outer_guard_cannot_kill_holds_the_lock_itself(
+    cli: Cli, server: SmallCluster, capabilities: str, holders: int
+) -> None:
+    """Without CAP_KILL, the outer command is like an ordinary user whose job calls `sudo`."""
+    lock = nested(server, "lock a --shared")
+    reads_files = ("--inh-caps=+dac_override", "--ambient-caps=+dac_override")
+    outer = ("setpriv", f"--bounding-set={capabilities}", *lock)
+    inner = ("setpriv", "--reuid=65534", *reads_files, *lock)
+    with started(cli, *outer, *inner, "sh", "-c", "echo started; cat") as process:
+        assert process.stdout
+        assert process.stdout.readline() == "started\n"
+        assert len(json.loads(cli.stdout("lock", "info", "a", "-o", "json"))["holders"]) == holders
+        process.communicate("", TIMEOUT_S)
+
+
 def test_locks_that_are_not_covered_are_acquired(cli: Cli, server: SmallCluster) -> None:
     script = f"{SHOW[2]}; cat"
     with started(cli, *nested(server, "lock a --shared", "lock b --also a --shared"), "sh", "-c", script) as process:
