@@ -17,12 +17,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import pairwise
 
 import psutil
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
-from coordd.processes.children import describe_exit
+from coordd.processes.children import GUARD, describe_exit
 from coordd.processes.terminal import for_stdout
 from coordd_cli.core import child_command
 from coordd_cli.core.call import UsageError
@@ -167,7 +168,14 @@ class _Job:
         for process in self._descendants:
             with suppress(psutil.Error, ProcessLookupError, PermissionError):
                 is_signalled = self._is_group and os.getpgid(process.pid) == leader
-                if not is_signalled and process.status() != psutil.STATUS_ZOMBIE:
+                is_spared = number == signal.SIGKILL and _is_guard(process)
+                if not (is_signalled or is_spared) and process.status() != psutil.STATUS_ZOMBIE:
                     os.kill(process.pid, number)
                     is_sent = True
         return is_sent
+
+
+def _is_guard(process: psutil.Process) -> bool:
+    """Return whether a process is the guard of a `coordctl lock`. Once its parent has died, the guard
+    kills the rest of the locked job and exits. It can also kill the processes of other users."""
+    return any(path.endswith(f"/{GUARD.name}") and mode == "guard" for path, mode in pairwise(process.cmdline()))

@@ -438,6 +438,19 @@ def test_cgroup_kills_processes_of_other_users(cli: Cli, server: SmallCluster, e
 
 
 @pytest.mark.needs("mounts", "control groups", "setpriv")
+def test_stopped_watch_spares_the_guard_of_its_command(server: SmallCluster, environment: Environment) -> None:
+    """Only the guard can kill the job, which would otherwise outlive its lock."""
+    watch = ["setpriv", "--bounding-set=-kill", *COORDCTL, *server.option, "watch", "kv", "k", "--"]
+    process = lock_as_other_user(server, environment, watch, "1h")
+    pid = int(first_line(process))
+    group = Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip()
+    process.terminate()
+    process.communicate(timeout=TIMEOUT_S)  # the guard has these pipes too
+    assert has_ended(pid)
+    assert not any(Path(mount + group).exists() for mount in control_groups())
+
+
+@pytest.mark.needs("mounts", "control groups", "setpriv")
 def test_killed_guard_leaves_no_cgroup(start: Start) -> None:
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $! $PPID; wait")
     child, guard = map(int, first_line(process).split())
