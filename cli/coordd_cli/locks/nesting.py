@@ -11,6 +11,7 @@ A Python program that holds a lock has no guard. Its children wait as usual, bec
 the lock while they run.
 """
 
+import os
 import socket
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from coordd.client import Client
     from coordd.client.http_client import HttpClient
 
+_CAP_KILL = 1 << 5
+
 
 class OuterHold(NamedTuple):
     """An enclosing command's hold of a lock."""
@@ -36,6 +39,7 @@ class OuterHold(NamedTuple):
     process: int
     token: int
     is_semaphore: bool
+    is_shared: bool = False
 
 
 def marker(name: str) -> str:
@@ -45,24 +49,30 @@ def marker(name: str) -> str:
 
 
 def outer_holds(client: Client | HttpClient, wanted: Sequence[WantedLock]) -> dict[str, OuterHold]:
-    """Return the nested locks by name. Only a name that a guard has causes a request."""
-    holds = {}
+    """Return the nearest hold of each nested lock, by name. Only a name that a guard has causes a request."""
+    holds: dict[str, OuterHold] = {}
     for arguments, parent in _ancestors():
         for lock in wanted:
             if marker(lock.name).encode() in arguments and (hold := _read_hold(client, lock.name, parent)):
-                holds[lock.name] = hold
+                holds.setdefault(lock.name, hold)
     return holds
 
 
 def to_acquire(wanted: Sequence[WantedLock], holds: Mapping[str, OuterHold], wait: float | None) -> list[WantedLock]:
-    """Return the locks that no outer hold covers. Raises: `refusal` if one of them can never be granted."""
+    """Return the locks that no outer hold covers. Raises: `refusal` if one of them can never be granted.
+
+    An exclusive hold covers nothing, because the outer command may go on while the inner one runs in
+    the background. Nor does a hold whose guard can't kill this process when the lock is lost.
+    """
     remaining = []
     for lock in wanted:
         hold = holds.get(lock.name)
         if hold is None or (hold.is_semaphore and lock.places > 1):
             remaining.append(lock)
-        elif hold.is_semaphore or lock.places > 1 or not lock.shared:
+        elif hold.is_semaphore or lock.places > 1 or not (lock.shared and hold.is_shared):
             raise refusal(lock.name, hold, wait)
+        elif not _may_kill_us(hold.process):
+            remaining.append(lock)
     return remaining
 
 
@@ -85,6 +95,16 @@ def _ancestors() -> Iterator[tuple[list[bytes], int]]:
             process = Path(f"/proc/{parent}")
 
 
+def _may_kill_us(process: int) -> bool:
+    """Return whether a process may signal this one. After `sudo`, it usually may not."""
+    try:
+        lines = Path(f"/proc/{process}/status").read_bytes().splitlines()
+    except OSError:
+        return False
+    status = {name: values for name, *values in map(bytes.split, lines)}
+    return int(status[b"Uid:"][0]) == os.getuid() or bool(int(status[b"CapEff:"][0], 16) & _CAP_KILL)
+
+
 def _read_hold(client: Client | HttpClient, name: str, process: int) -> OuterHold | None:
     def read(query: ListLocks) -> Locks:
         return expect(client.read(query, consistency="default").value, Locks)
@@ -93,7 +113,7 @@ def _read_hold(client: Client | HttpClient, name: str, process: int) -> OuterHol
     for lock in read(ListLocks(name)).locks:
         for holder in lock.holders:
             if (holder.user.host, holder.user.process) == (host, process):
-                return OuterHold(process, holder.token, is_semaphore=lock.places > 1)
+                return OuterHold(process, holder.token, is_semaphore=lock.places > 1, is_shared=holder.shared)
     # Only the session's name identifies the holder of a semaphore without fencing tokens.
     for lock in read(ListLocks(prefix=f"{name}/", keys=True)).locks:
         if lock.name == f"{name}/{lock.holder}" and lock.session_name.endswith(f"({host}, process {process})"):
