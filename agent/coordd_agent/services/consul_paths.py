@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 
 from coordd.errors import ConfigError
@@ -90,7 +90,7 @@ def _change_times(path: Path) -> Iterator[tuple[Path, int]]:
     """Yield the files that Consul would read at a path, with their times. Raises: OSError.
 
     Only a directory's time shows a deletion. So the directory comes last, unless another kind of
-    file explains its time, as a renewed certificate does."""
+    file explains its time, as a renewed certificate does. A renamed `web.json.off` does not."""
     directory = path.parent if path.suffix in _SUFFIXES and not any(_visible_time(path)) else path
     try:
         with os.scandir(directory) as entries:
@@ -99,11 +99,13 @@ def _change_times(path: Path) -> Iterator[tuple[Path, int]]:
         return
     except NotADirectoryError, PermissionError:
         children = []
-    read = [child for child in children if child.name.endswith(_SUFFIXES) and directory == path]
-    yield from chain.from_iterable(map(_visible_time, read))
-    others = chain.from_iterable(map(_visible_time, set(children).difference(read)))
+    for child in children if directory == path else ():
+        if child.name.endswith(_SUFFIXES):
+            yield from _visible_time(child)
+    others = (child for child in children if not any(suffix in child.name for suffix in _SUFFIXES))
+    other_times = (changed_at for other in others for _, changed_at in _visible_time(other))
     for shown, changed_at in _visible_time(directory):
-        if not any(other_at - changed_at in _SAME_CHANGE_NS for _, other_at in others):
+        if not any(other_at - changed_at in _SAME_CHANGE_NS for other_at in other_times):
             yield shown, changed_at
 
 

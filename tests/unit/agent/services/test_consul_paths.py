@@ -52,7 +52,8 @@ CHANGES: dict[str, Callable[[Path], object]] = {
     "edited": Path.touch,
     "backdated": backdate,
     "deleted": Path.unlink,
-    "disabled": lambda file: file.rename(file.parent.parent / "web.json.off"),
+    "moved": lambda file: file.rename(file.parent.parent / file.name),
+    "disabled": lambda file: file.rename(f"{file}.off"),
 }
 
 
