@@ -24,6 +24,8 @@ _CONVENTIONS = """\
 - If a result has more than 1,000 rows, the command prints that many and exits with 1. With
   `--rows N`, it prints up to N rows and exits with 0. With `--csv`, it prints all rows by default.
 - A table rounds floating-point numbers to six digits. CSV and JSON have all digits.
+- CSV puts an apostrophe before a text that a spreadsheet would run as a formula, such as `=a` or
+  `@a`. Use `-o json` for the exact values.
 - A later version may add tables, but never changes a table's columns. Tables named `restored_…` are
   the work area of a restore.
 - With `--log`, the view `log` has the Raft log: `idx`, `term`, `kind` and `text`."""

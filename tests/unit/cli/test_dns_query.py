@@ -273,6 +273,16 @@ def test_resolve_reports_that_it_had_to_assume_the_domain(
         assert "agent:read" not in cli("resolve", "web.service.consul", status=status)
 
 
+def test_resolve_reports_that_it_had_to_assume_the_port(agent: SmallCluster, environment: dict[str, str]) -> None:
+    agent.errors[InfoRequest] = Error("denied", "agent:read is required")
+    [closed] = own_ports(1)
+    with (
+        mock.patch("coordd_cli.services.commands.resolve._INFO_S", 60.0),
+        mock.patch("coordd_cli.services.commands.resolve._DEFAULT_ADDRESS", f"127.0.0.1:{closed}"),
+    ):
+        assert "give --dns-port" in Cli(environment, agent.option).run("resolve", "web").stderr
+
+
 def test_resolve_refuses_a_datacenter_that_it_would_ignore(agent: SmallCluster, environment: dict[str, str]) -> None:
     agent.replies[InfoRequest] = Info({"dns_domain": "consul", "datacenter": "dc1"})
     with (

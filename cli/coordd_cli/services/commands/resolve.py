@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from coordd.errors import CoorddError, DeniedError, InvalidError, NotFoundError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NotFoundError, TransportError, reworded
 from coordd.messages.client import DnsTrace, Info, InfoRequest
 from coordd.messages.local import TraceQuestion
 from coordd.messages.query import Health, HealthEntry, RegisteredService, ServiceHealth
@@ -23,6 +23,7 @@ from coordd_cli.core.render import as_object
 _DEFAULT_ADDRESS = "127.0.0.1:8600"
 _DEFAULT_DOMAIN = "coord"
 _ASSUMED_DOMAIN = "; the token lacks agent:read to look up the domain, so give the full name if yours differs"
+_ASSUMED_PORT = "The token lacks agent:read to look up the port, so give --dns-port if yours differs"
 _INFO_S = 1.0
 
 
@@ -58,7 +59,12 @@ def resolve(
     if trace:
         _trace(call, dns_query.question(full, record_type.upper()))
         return
-    answer = dns_query.query(host, dns_port or port, full, record_type.upper(), call.settings.timeout_s)
+    try:
+        answer = dns_query.query(host, dns_port or port, full, record_type.upper(), call.settings.timeout_s)
+    except TransportError as error:
+        if is_denied and not (dns_port or call.settings.dns_address):
+            raise reworded(error, f"{error} {_ASSUMED_PORT}") from error
+        raise
     if answer.status not in ("NOERROR", "NXDOMAIN"):
         raise InvalidError(
             f"the agent at {host}:{dns_port or port} answers {answer.status} to {full} {record_type.upper()}{hint}"
