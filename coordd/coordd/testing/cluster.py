@@ -14,7 +14,7 @@ from coordd.client import Client, request_types
 from coordd.client.settings import DEFAULT_TIMEOUT_S
 from coordd.errors import CoorddError, NotFoundError, RequestError
 from coordd.messages.command import Deregister
-from coordd.messages.lock import ReleaseLocks
+from coordd.messages.lock import ForceLockRelease, ReleaseLocks
 from coordd.messages.query import ListLocks, ListNodes, ListSessions, Locks, Nodes, Sessions
 from coordd.processes.children import (
     READY_S,
@@ -193,8 +193,8 @@ class Cluster:
         self.leader()
 
     def clear(self) -> None:
-        """Remove all sessions with their locks, all keys, and all nodes with their services. A lock
-        delay that has already begun continues."""
+        """Remove all sessions with their locks, all keys, and all nodes with their services. The lock
+        delay of a plain key continues if it has already begun."""
         with self.client(timeout=READY_S) as client:
             # Destroying a session would start a lock delay for each lock and key that it holds.
             locks = client.read(ListLocks()).value
@@ -202,6 +202,8 @@ class Cluster:
                 for session_id in [waiter.session for waiter in lock.waiters] + [held.session for held in lock.holders]:
                     with contextlib.suppress(RequestError):
                         client.write(ReleaseLocks(session_id, (lock.name,)))
+                if lock.delay_end:
+                    client.write(ForceLockRelease(lock.name, "the test cluster is cleared", end_delay=True))
             client.kv_delete_prefix("")
             sessions = client.read(ListSessions()).value
             for session in sessions.sessions if isinstance(sessions, Sessions) else ():

@@ -12,6 +12,7 @@ from coordd.errors import NoLeaderError, TimedOutError
 from coordd.messages.client import ReadResult
 from coordd.messages.command import CreateSession, ServiceDefinition
 from coordd.messages.local import ListLocalServices, RegisterService
+from coordd.messages.lock import AcquireLocks, WantedLock
 from coordd.messages.query import Registered
 from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program
 from coordd.testing import Cluster, Server
@@ -51,6 +52,16 @@ def test_programs_find_it(coordd_server: Cluster) -> None:
     with coordd_server.client(timeout=60) as client:
         assert client.kv_get("from").value == b"outside"
 """
+
+
+def test_clear_ends_the_delay_after_a_destroyed_session() -> None:
+    with Cluster(1) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
+        session = client.create_session(ttl=3600, lock_delay=0)
+        client.write(AcquireLocks(session, (WantedLock("job"),)))
+        client.destroy_session(session)
+        cluster.clear()
+        with client.lock("job", wait=0) as lock:
+            lock.check()
 
 
 def test_fixtures_work_in_another_project(tmp_path: Path) -> None:
