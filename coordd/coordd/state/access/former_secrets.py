@@ -2,8 +2,8 @@
 
 An etcd user's secret derives from its password, and a keepalive stream carries the secret with which
 it was opened. In etcd, such a stream outlasts a password change, and `etcdctl lock` would not stop its
-command if the stream failed. So a former secret still renews the leases of its user. It is no token,
-and can do nothing else.
+command if the stream failed. So a former secret still renews the leases that its user had at the
+change. It is no token, and can do nothing else.
 
 Archives don't contain these secrets, because a restore ends all leases.
 """
@@ -43,5 +43,7 @@ def may_renew(rows: Rows, secret: str, session: str, date: int) -> bool:
     former = rows.former_secrets.get(token_topic(secret)[1]) if rows.former_secrets.count else None
     if former is None or not is_lease(session) or has_expired(rows, former.accessor, date):
         return False
+    if (lease := rows.sessions.get(session)) is None:
+        return True
     owner = rows.session_owners.get(session)
-    return owner.accessor == former.accessor if owner is not None else rows.sessions.get(session) is None
+    return owner is not None and owner.accessor == former.accessor and lease.create_index < former.replaced

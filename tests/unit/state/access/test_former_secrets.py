@@ -15,9 +15,9 @@ LEASE, ETCD_USER = lease_session("a"), "builtin/etcd-user"
 def with_secrets(*secrets: str, level: int = levels.SUPPORTED, method: str = ETCD_USER) -> StateHarness:
     """Return a state in which the token `ann` owns a lease, and has had these secrets."""
     state, cas = StateHarness(level=level), 0
+    state.session(LEASE, owner="ann")
     for secret in secrets:
         cas = state.done(AclSetToken("ann", hashed(secret), method=method, cas=cas)).index
-    state.session(LEASE, owner="ann")
     return state
 
 
@@ -40,6 +40,13 @@ def test_former_secret_renews_only_leases_of_its_user_or_absent_ones() -> None:
     state = with_secrets("old", "new")
     sessions = [state.session("plain", owner="ann"), state.session(lease_session("b")), lease_session("c")]
     assert [state.machine.renews_with_former_secret("old", id, 0) for id in sessions] == [False, False, True]
+
+
+def test_former_secret_does_not_renew_a_lease_that_was_granted_later() -> None:
+    state = with_secrets("first", "second")
+    later = state.session(lease_session("b"), owner="ann")
+    state.done(c.AclPutToken("ann", hashed("third"), (), "ann"))
+    assert [state.machine.renews_with_former_secret(old, later, 0) for old in ("first", "second")] == [False, True]
 
 
 @pytest.mark.parametrize(("level", "method"), [(levels.FORMER_PASSWORDS - 1, ETCD_USER), (levels.SUPPORTED, "")])
