@@ -1,7 +1,8 @@
 """Detects a destroyed session or a forced release, without waiting for the next renewal.
 
-The servers grant the locks of a destroyed session at once, while its holder's job still runs. A
-blocking query on the session's locks shortens that overlap to a moment.
+The next holder waits until this one has stopped its job and released the lock. Below feature level 19,
+the two overlap after a destroyed session. A blocking query on the session's locks shortens that wait
+or overlap to a moment.
 
 An empty result may be stale or filtered, so it only triggers a renewal. The job is stopped if the
 servers refuse that renewal. The regular renewals don't depend on the watch, and have priority: the

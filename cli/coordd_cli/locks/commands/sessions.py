@@ -63,7 +63,8 @@ def _end_delay(call: Call, session: str, lock: SessionLock) -> None:
     try:
         call.link.write(ReleaseLocks(session, (lock.name,), (lock.token,)), Done)
     except DeniedError:
-        call.render.note(f"lock {lock.name!r} may stay delayed for the session's TTL: ending that requires lock:write")
+        release = shell_command("coordctl lock release {} --end-delay --reason TEXT", lock.name)
+        call.render.note(f"lock {lock.name!r} may stay delayed, because the token lacks lock:write: use `{release}`")
 
 
 def _require_no_locks(call: Call, session: str) -> None:

@@ -124,5 +124,13 @@ def test_force_hands_the_lock_on_at_once(cli: Cli, server: SmallCluster) -> None
     assert holder(cli) == "other"
 
 
+def test_force_without_write_permission_on_the_lock_names_the_command_that_ends_the_delay(
+    cli: Cli, server: SmallCluster, tmp_path: Path
+) -> None:
+    server.seed(AcquireLocks("mine", SHARED))
+    restricted = with_token(cli, server, tmp_path, "lock")
+    assert "coordctl lock release job --end-delay" in restricted("session", "destroy", "mine", "--force")
+
+
 def test_absent_session_needs_no_permission_on_locks(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     assert "nothing to destroy" in with_token(cli, server, tmp_path, "session")("session", "destroy", "none")
