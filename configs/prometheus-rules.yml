@@ -270,7 +270,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disks of {{ $value }} servers are full: writes are refused"
-          description: "New instances and maintenance don't reach DNS. `coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
+          description: "New instances and maintenance don't reach DNS, and failures do only while the reserve lasts. `coordctl members` says how much must become free: delete keys or services, or make the volumes larger."
           runbook_url: docs/troubleshooting.md#a-full-disk
 
       - alert: CoorddExpiryPostponed

@@ -12,7 +12,7 @@ from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from itertools import repeat
+from itertools import cycle, repeat
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,8 @@ from coordd.client import Client
 from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Consistency, RenewSession
 from coordd.messages.command import (
+    CheckDefinition,
+    CheckStatus,
     CreateSession,
     Deregister,
     KvDeleteTree,
@@ -134,7 +136,7 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
 
 
 def test_health_follows_the_checks_while_all_disks_are_full(tmp_path: Path) -> None:
-    with small_disks(tmp_path, 3) as cluster, AgentProcess(cluster, "h1") as agent:
+    with small_disks(tmp_path, 3, mib=256) as cluster, AgentProcess(cluster, "h1") as agent:
 
         def is_stored(status: str, output: str) -> bool:
             checks = retry(lambda: client.read(ListChecks(service="web"))).value
@@ -153,6 +155,26 @@ def test_health_follows_the_checks_while_all_disks_are_full(tmp_path: Path) -> N
             for path in ballast:
                 path.unlink()
             wait_for(partial(is_stored, "passing", "pass"), "the output")
+
+
+def test_flapping_checks_leave_space_for_deletions(tmp_path: Path) -> None:
+    def report(status: CheckStatus) -> Register:
+        checks = tuple(CheckDefinition(f"c{number}", "c", status, output="x" * 4000) for number in range(20))
+        return Register("n", "10.0.0.1", checks=checks)
+
+    def flap() -> None:
+        for command in cycle((report("critical"), report("passing"))):
+            client.write(command)
+
+    with small_disks(tmp_path, 1) as cluster, cluster.client(timeout=5.0) as client:
+        client.write(report("passing"))
+        client.kv_put("known", b"value")
+        fill(cluster.servers[0])
+        write_until_refused(client)
+        with pytest.raises(BusyError, match="no space left"):
+            flap()
+        client.kv_delete("known")
+        assert client.kv_get("known", consistency="consistent") is None
 
 
 def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> None:

@@ -104,6 +104,15 @@ class DeletionSpace:
         self._last_admitted = self._last_proposed() + 1
         return step
 
+    def can_spare(self, size: int) -> bool:
+        """Return whether an entry of `size` bytes that frees nothing leaves half of the reserve for deletions."""
+        node = self._node
+        self._release_applied()
+        room = min(room_to_apply(node.reserve, node.machine).now, node.rooms.of_quorum()) - self._in_flight
+        unlogged = size + sum(map(len, self._proposals.batch))
+        # An entry takes space in the log, the WAL and the state file. `room` already spares a quarter of the reserve.
+        return room - pending_bytes(node.raft.replica, node.machine) - 3 * unlogged >= node.reserve.size // 4
+
     def admit_expiry(self, command: ExpireSessions, postponed: Container[str]) -> ExpiryAdmission:
         """Decide which sessions expire now. Small sessions are examined first, and those that are
         already `postponed` last, so that sessions that don't fit delay no others."""
