@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -176,6 +177,18 @@ def test_registration_counts_only_the_checks_that_it_replaces(site: Site) -> Non
     file.unlink()
     site.run("reload")
     site.run("services deregister counted")
+
+
+def test_registration_counts_the_checks_of_a_file_whose_service_a_request_has_replaced(site: Site) -> None:
+    service = {"service": {"name": "filed", "check": {"id": "inline", "ttl": "1h"}}}
+    (file := site.agent.services_dir / "filed.json").write_text(json.dumps(service))
+    site.run("reload")
+    request = Request(f"{site.agent.http}/v1/agent/service/register", b'{"Name": "filed"}', method="PUT")
+    urlopen(request, timeout=60).close()
+    assert "its checks (inline)" in site.run("services register filed", 1)
+    file.unlink()
+    site.run("reload")
+    site.run("services deregister filed")
 
 
 def test_registration_prints_what_restores_the_timing_of_its_check(site: Site) -> None:
