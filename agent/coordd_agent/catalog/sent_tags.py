@@ -21,6 +21,8 @@ from coordd_agent.services.registry import Registry
 
 FILE = "sent-tags.json"
 _MAX_EARLIER = 4
+_MAX_REMOVED = 64
+"""The records of this many deregistered services are kept, because a restore can bring back their tags."""
 
 
 class _Sent(msgspec.Struct, frozen=True):
@@ -88,6 +90,8 @@ class SentTags:
         if not self._has_record:
             self._sent = {key: _Sent(service.name, service.tags) for key, service in services.items()}
             self._has_record = True
-        self._sent = {key: sent for key, sent in self._sent.items() if key in services}
-        for key in filter(self.is_pending, services):
+        # Removed services come first, so the oldest removal is the first to be dropped.
+        removed = [key for key in self._sent if key not in services][-_MAX_REMOVED:]
+        self._sent = {key: self._sent[key] for key in (*removed, *services) if key in self._sent}
+        for key in (*removed, *filter(self.is_pending, services)):
             self._set_pending(key)  # it stays pending if its former tags return

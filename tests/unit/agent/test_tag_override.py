@@ -3,15 +3,17 @@
 import asyncio
 import dataclasses
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.local import RegisterService
+from coordd_agent.services.store import write_durably
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
-from tests.unit.agent.support.whole_agent import NO_FULL_SYNCS, in_catalog, register, save
+from tests.unit.agent.support.whole_agent import NO_FULL_SYNCS, in_catalog, put, register, save
 
 pytestmark = pytest.mark.slow
 
@@ -156,6 +158,40 @@ async def test_restore_keeps_overridden_tags_but_none_that_the_agent_has_replace
         await set_tag(host, "replica")
     await restore()
     await assert_settles_on(cluster, "replica" if is_demoted else "master")
+
+
+async def test_restore_does_not_revive_tags_from_before_a_deregistration(
+    cluster: SimulatedCluster, host: SimulatedHost
+) -> None:
+    """Patroni deregisters a stopped database, and registers it again with its new role."""
+    await set_tag(host, "master")
+    restore = await save(cluster)
+    await put(host, "service/deregister/pg")
+    await restart(host)
+    await set_tag(host, "replica")
+    await restore()
+    await assert_settles_on(cluster, "replica")
+
+
+async def test_hanging_write_of_the_record_does_not_freeze_health(
+    cluster: SimulatedCluster, host: SimulatedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang_writes(executor: None, call: Callable[..., object], *args: object) -> asyncio.Future[object]:
+        is_write = write_durably in (call, *getattr(call, "args", ()))
+        return loop.create_future() if is_write else run_in_executor(executor, call, *args)
+
+    await register(host, "web", "alive")
+    await set_tag(host, "master")
+    loop = asyncio.get_running_loop()
+    run_in_executor = loop.run_in_executor
+    with monkeypatch.context() as patch:
+        patch.setattr(type(loop), "run_in_executor", staticmethod(hang_writes))
+        registration = asyncio.create_task(set_tag(host, "master"))
+        await asyncio.sleep(1)
+    await put(host, "check/fail/alive")
+    await asyncio.sleep(5)
+    assert in_catalog(cluster)["alive"] == "critical"
+    await registration
 
 
 async def test_full_sync_keeps_overridden_tags(cluster: SimulatedCluster, host: SimulatedHost) -> None:
