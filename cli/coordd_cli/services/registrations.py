@@ -120,7 +120,7 @@ def _read[T](call: Call, request: LocalBody, kind: type[T]) -> T:
 
 def _fields(call: Call, service_id: str) -> dict[str, Any]:
     """Return a service's fields by name, or nothing if there is none that the caller could replace."""
-    for entry in _read(call, ListLocalServices(with_owners=True), Registered).services:
+    for entry in _read(call, ListLocalServices(with_owners=True, service_id=service_id), Registered).services:
         if entry.service.id == service_id and not entry.file:
             ports = tuple(port.encode() for port in ports_of(entry.later))
             return asdict(entry.service) | with_defaults(entry.later) | {PORTS.name: ports}

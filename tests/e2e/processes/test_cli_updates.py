@@ -191,6 +191,17 @@ def test_registration_counts_the_checks_of_a_file_whose_service_a_request_has_re
     site.run("services deregister filed")
 
 
+def test_registration_works_if_the_list_of_local_services_exceeds_a_response(tmp_path: Path) -> None:
+    meta = {f"k{number}": "x" * 500 for number in range(12)}
+    with ServerCluster(tmp_path / "cluster", count=1) as cluster, AgentProcess(cluster, "h") as agent:
+        cluster.bootstrap()
+        for file in range(11):
+            services = [{"name": f"s{file}-{number}", "meta": meta} for number in range(140)]
+            (agent.services_dir / f"{file}.json").write_text(json.dumps({"services": services}))
+        agent.start()
+        run_coordctl(cluster, "services", "register", "web", agent=agent)
+
+
 def test_registration_prints_what_restores_the_timing_of_its_check(site: Site) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         register = f"services register timed --tcp 127.0.0.1:{listener.getsockname()[1]}"

@@ -92,7 +92,7 @@ class SmallCluster(Listening):
         for kind in (type(body), type(command)):
             if injected := self.errors.get(kind) or self.replies.get(kind):
                 return self.send(connection, request.id, injected)
-        if body == ListLocalServices(with_owners=True):
+        if isinstance(body, ListLocalServices) and body.with_owners:
             return self.send(connection, request.id, ReadResult(1, Registered(())))
         if not isinstance(body, Body):
             return self.send(
