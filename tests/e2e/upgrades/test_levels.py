@@ -155,9 +155,9 @@ def test_coordctl_names_the_servers_of_0_9(tmp_path: Path) -> None:
         first.environment = {"PYTHONPATH": unpack(tmp_path, "0.10.0")}
         first.start()
         wait_for(lambda: "before 0.10 runs on s2, s3: upgrade" in coordctl(cluster, *status).stdout, "the new status")
-        for arguments in ("upgrade finalize", "raft can-stop s1"):
-            result = coordctl(cluster, "operator", *arguments.split())
-            assert (result.returncode > 0, "before 0.10" in result.stderr) == (True, True), result
+        result = coordctl(cluster, "operator", "upgrade", "finalize")
+        assert (result.returncode > 0, "before 0.10" in result.stderr) == (True, True), result
+        assert "may not be stopped" in coordctl(cluster, "operator", "raft", "can-stop", "s1").stdout
 
 
 @pytest.mark.needs("history")
