@@ -13,7 +13,7 @@ from coordd.access.builtin import JOIN
 from coordd.access.sealing import hash_of
 from coordd.messages import drain
 from coordd.messages.acl import AclSetToken
-from coordd.messages.command import AclDeleteToken, SetDrain
+from coordd.messages.command import AclDeleteToken, Register, ServiceDefinition, SetDrain
 from coordd.messages.query import Checks, Health, ListChecks, ServiceHealth
 from coordd_agent.services.persistence import kept_token
 from tests.correctness.sim.agents.cluster import SimulatedCluster
@@ -150,3 +150,29 @@ async def test_drain_of_an_absent_instance_outlasts_a_rename_and_a_restart(clust
     await register_web(cluster, host)
     assert drains_of(cluster, "h3") == {"web": "repair"}
     assert not healthy_nodes(cluster)
+
+
+@pytest.mark.parametrize("name", ["h2", "H1"])
+@pytest.mark.parametrize("is_enrolled", [False, True])
+async def test_overridden_tags_survive_a_rename(cluster: SimulatedCluster, name: str, is_enrolled: bool) -> None:
+    async def register(service: str, tag: str) -> None:
+        body = {"Name": service, "Tags": [tag], "EnableTagOverride": True}
+        assert (await host.http("PUT", "/v1/agent/service/register", body, token=cluster.token)).status == 200
+
+    def tags() -> list[tuple[str, tuple[str, ...]]]:
+        results = (result_of(cluster.leader.machine, Health, ServiceHealth(each), ALLOW_ALL) for each in "ab")
+        return [(entry.node.node, entry.service.service.tags) for result in results for entry in result.entries]
+
+    host = await (start_original(cluster) if is_enrolled else cluster.start_agent("h1"))
+    for service in "ab":
+        await register(service, "primary")
+        demoted = ServiceDefinition(service, service, ("replica",), enable_tag_override=True)
+        await cluster.client().write(Register("h1", "", services=(demoted,), skip_node_update=True))
+    await host.stop()
+    host.settings = replace(host.settings, node=name)
+    await host.start()
+    await asyncio.sleep(20)
+    assert tags() == [(name, ("replica",))] * 2
+    await register("b", "primary")
+    await asyncio.sleep(120)
+    assert tags() == [(name, ("replica",)), (name, ("primary",))]

@@ -1,14 +1,16 @@
-"""Moves a renamed host's drains to its new node. `coordd/messages/drain.py` describes drains.
+"""Moves what only the catalog knows of a renamed host to its new node: drains and overridden tags.
 
-The former node is removed with its drains, so the agent saves them before it claims the new name. It
+The former node is removed with both, so the agent saves them before it claims the new name. It
 drains the new node before it registers a service. Only a registered instance can be drained, so such an
-instance is registered together with the drain's effect, and its drain follows.
+instance is registered together with the drain's effect, and its drain follows (`coordd/messages/drain.py`).
 """
 
 import logging
+from collections.abc import Container
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from coordd.access.host_proofs import FIELD
 from coordd.client import request_types
@@ -16,7 +18,17 @@ from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.messages import drain
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import Register
-from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes, Query, QueryResult
+from coordd.messages.query import (
+    Catalog,
+    Checks,
+    ListChecks,
+    ListNodes,
+    NodeCatalog,
+    NodeInfo,
+    Nodes,
+    Query,
+    QueryResult,
+)
 from coordd_agent.catalog.diff import CatalogCopy, LocalNode, SyncCommand
 from coordd_agent.catalog.state_file import StateFile
 from coordd_agent.cluster_client import ClusterClient
@@ -24,15 +36,16 @@ from coordd_agent.services.identity import Rename
 
 log = logging.getLogger(__name__)
 
-FILE = "former-drains.json"
+FILE = "former-node.json"
 _CALL_S = 10.0
 
 
 class _Saved(msgspec.Struct, frozen=True):
     reasons: dict[str, str] = {}
+    tags: dict[str, tuple[str, ...]] = {}
 
 
-class FormerDrains:
+class FormerNode:
     def __init__(self, directory: Path | None, cluster: ClusterClient, rename: Rename | None) -> None:
         """`rename` is the enrolment that has given this host a new node id, if there is one."""
         self._file = StateFile(directory, FILE, _Saved())
@@ -40,9 +53,11 @@ class FormerDrains:
         self._rename = rename
         self._reasons = dict(self._file.content.reasons)
         """The drains that the new node still lacks, as in `drain.reasons`."""
+        self._tags = dict(self._file.content.tags)
+        """The catalog's tags of the services with `enable_tag_override` that the new node still lacks."""
 
     async def collect(self, node: LocalNode, known: LocalNode | None) -> None:
-        """Save the drains of this host's former nodes. `known` is the catalog's node of the new name.
+        """Save the drains and tags of this host's former nodes. `known` is the catalog's node of the new name.
         Raises: CoorddError."""
         if known is not None and (known.name, known.node_id) == (node.name, node.node_id):
             return
@@ -52,28 +67,46 @@ class FormerDrains:
                 await self._collect(node, self._rename.former_id, self._rename.former_token)
             except DeniedError:
                 await self._collect(node, self._rename.former_id, self._cluster.token)
-        await self._file.save(_Saved(dict(self._reasons)))
+        await self._file.save(_Saved(dict(self._reasons), dict(self._tags)))
 
     async def _collect(self, node: LocalNode, node_id: str, token: str) -> None:
         for former in (await self._read(ListNodes(node_id), Nodes, token)).nodes if node_id else ():
             if former.node_id == node_id and former.node != node.name and _may_be_same_host(former, node):
                 checks = (await self._read(ListChecks(former.node, status="passing"), Checks, token)).checks
                 self._reasons |= drain.reasons(info.check for info in checks)
+                await self._collect_tags(former.node, token)
+
+    async def _collect_tags(self, node: str, token: str) -> None:
+        after = ""
+        while True:
+            page = await self._read(NodeCatalog(node, after), Catalog, token)
+            services = (info.service for entry in page.entries for info in entry.services)
+            self._tags |= {service.id: service.tags for service in services if service.enable_tag_override}
+            if not (after := page.next):
+                return
 
     async def _read[R: QueryResult](self, query: Query, kind: type[R], token: str) -> R:
         reply = await self._cluster.ask(request_types.relay(Read(query), token, _CALL_S))
         return request_types.expect(request_types.expect(reply, ReadResult).value, kind)
 
-    def with_effects(self, command: SyncCommand) -> SyncCommand:
-        """Return the command with the effects of the drains that its services still lack."""
-        if not self._reasons or not isinstance(command, Register):
+    def apply_to(self, command: SyncCommand, renewed: Container[str]) -> SyncCommand:
+        """Return the command with the tags and the effects of the drains that its services still lack. The
+        services in `renewed` keep their own tags."""
+        if not (self._reasons or self._tags) or not isinstance(command, Register):
             return command
+        services = tuple(
+            replace(row, tags=self._tags.get(row.id, row.tags))
+            if row.enable_tag_override and row.id not in renewed
+            else row
+            for row in command.services
+        )
         effects = [drain.effect(row.id, self._reasons[row.id]) for row in command.services if row.id in self._reasons]
         checks = {check.id: check for check in (*effects, *command.checks)}  # local maintenance replaces an effect
-        return msgspec.structs.replace(command, checks=tuple(checks.values()))
+        return replace(command, services=services, checks=tuple(checks.values()))
 
     async def restore(self, node: str, copy: CatalogCopy) -> None:
         """Drain the claimed node, and those of its instances that the catalog has. Raises: CoorddError."""
+        self._tags = {key: tags for key, tags in self._tags.items() if key not in copy.services}
         for service_id in sorted(self._reasons.keys() & {"", *copy.services}):
             reason = self._reasons[service_id]
             try:
@@ -85,7 +118,7 @@ class FormerDrains:
             if (check := copy.checks.get(drain.maintenance_id(service_id))) and drain.is_effect(check):
                 del copy.checks[check.id]
             del self._reasons[service_id]
-        await self._file.save(_Saved(dict(self._reasons)))
+        await self._file.save(_Saved(dict(self._reasons), dict(self._tags)))
 
 
 def _may_be_same_host(former: NodeInfo, node: LocalNode) -> bool:
