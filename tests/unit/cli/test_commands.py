@@ -287,8 +287,9 @@ def test_recursive_deletion_waits_a_minute_unless_a_timeout_is_set(
     assert [call.kwargs["timeout"] for call in new_call.mock_calls if isinstance(call.args[1], Write)] == [seconds]
 
 
-def test_missing_agent_fails_at_once_and_names_the_socket(environment: Environment) -> None:
-    done = coordctl("kv", "list", environment=environment)
+@pytest.mark.parametrize("line", ["kv list", "services maintenance off web", "maint --disable"])
+def test_missing_agent_fails_at_once_and_names_the_socket(environment: Environment, line: str) -> None:
+    done = coordctl(*line.split(), environment=environment)
     assert done.returncode == 1
     assert f"no agent can be reached at {environment['COORD_AGENT']} (COORD_AGENT): No such file" in done.stderr
 

@@ -10,8 +10,9 @@ from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Error, Ok, Read, ReadResult
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.drain import SetDrain, maintenance_id
-from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, SetMaintenance
+from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, PollChecks, SetMaintenance
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeCatalog, NodeInfo, ServiceHealth
+from coordd.messages.results import RestartProgress
 from coordd_cli.watching.changes import fingerprints, items_of
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
@@ -127,6 +128,7 @@ def test_local_commands_name_a_drain_if_they_can_read_it(
     register(agent)
     agent.replies = {
         SetMaintenance: Ok(7),
+        PollChecks: ReadResult(1, RestartProgress("done")),
         ListLocalChecks: ReadResult(1, Checks((CheckInfo("h2", local("mail"), "mail", (), 0, 0),))),
         ListLocalServices: ReadResult(1, Catalog((CatalogEntry(NodeInfo("h2", "", "", {}, {}, 0, 0), (), ()),))),
     }
