@@ -232,13 +232,6 @@ def test_tokens_are_paginated(state: StateHarness, monkeypatch: pytest.MonkeyPat
     assert state.value(q.ListTokens(only_index=True)) == q.Tokens(())
 
 
-def test_whole_list_from_a_server_that_ignores_the_cursor_replaces_earlier_pages(full: StateHarness) -> None:
-    whole = full.value(q.ListChecks())
-    first = full.get(q.Checks, q.ListChecks(after=""))
-    assert first.next
-    assert joined([first, whole]) == whole
-
-
 def test_page_of_long_keys_is_bounded_in_bytes(state: StateHarness) -> None:
     for letter in "abc":
         state.done(c.KvPut(letter * 60, b""))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.access.builtin import ETCD_USER
 from coordd.messages import acl as a
 from coordd.messages import acl_query as aq
 from coordd.messages import archive, client, datacenter, groups, key_versions, lock, mirror, two_phase
@@ -365,6 +366,13 @@ LEADER: dict[str, Lookup] = {
     "oldest_events": Lookup(lambda machine: machine.oldest_events(0, 1)),  # a full scan has a limit above both sizes
     "required": Lookup(lambda machine: machine.required(host(7))),
     "required_to_renew": Lookup(lambda machine: machine.required_to_renew("session-7")),
+    "renews_with_former_secret": Lookup(
+        lambda machine: machine.renews_with_former_secret("former", LEASE, NOW),
+        after=(a.AclSetToken("user", hashed("former"), method=ETCD_USER), c.AclPutToken("user", hashed("current"))),
+    ),
+    "changes_only_status": Lookup(
+        lambda machine: machine.changes_only_status(msgspec.structs.replace(host(7, "critical"), services=()))
+    ),
     "known_ids": Lookup(lambda machine: machine.known_ids(c.Deregister("node-7", "OWN", external=True))),
     "preceding": Lookup(lambda machine: machine.preceding(a.AclRemoveMethod("method-7"), TERM)),
     "outgrows_removal": Lookup(lambda machine: machine.outgrows_removal(c.CreateSession("new", "node-7"))),
