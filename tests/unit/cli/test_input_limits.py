@@ -517,6 +517,9 @@ UNBOUNDED = {
     ("backups/files.py", "gzip.open(backup)"): "a saved backup is verified in chunks, which are discarded",
     ("host/install.py", "(source / name).read_text(encoding='utf-8')"): "the package's own units",
     ("locks/supervisor.py", "self._reports.read()"): "lines from its own child",
+    ("locks/nesting.py", "(process / 'stat').read_bytes()"): "the kernel limits its size",
+    ("locks/nesting.py", "(process / 'cmdline').read_bytes()"): "the kernel limits its size",
+    ("locks/nesting.py", "Path(f'/proc/{process}/status').read_bytes()"): "the kernel limits its size",
     ("keys/sync/source.py", "directory.read()"): "not a file",
 }
 

@@ -381,7 +381,8 @@ UNMEASURED = {
     " requests/two_phase/snapshot_read.py requests/two_phase/coordinator.py:read: requests/status.py:__init__:",
     "lookups of the rows that one request names": "requests/api.py requests/renewals.py requests/logins/"
     " requests/authorization.py:of: requests/two_phase/waits.py:run_once: requests/client_handler.py:__init__:"
-    " leader/restore_grace.py:spares: requests/deletion_space.py:admit:smaller_step",
+    " leader/restore_grace.py:spares: requests/deletion_space.py:admit:smaller_step"
+    " requests/writes.py:_is_status_change_that_fits:",
     "an operator's requests": "leader/membership_changes.py:obstacle: leader/membership_requests.py:_former_members:",
     "the daemon's child processes, which read the few datacenters and groups": "gateway.py groups/",
     "the state's file and its metrics": "consensus/node.py daemon.py maintenance/ requests/backup.py runtime/metrics.py",

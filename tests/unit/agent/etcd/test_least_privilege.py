@@ -164,8 +164,7 @@ async def check_and_answer(case: Case, token: str) -> str:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.method)
 async def test_method_needs_exactly_its_permissions(case: Case) -> None:
     expected = await check_and_answer(case, "root")
-    # The policy of the token `app` is no role of etcd, so an authorized caller gets a refusal that names it.
-    assert "policy app" in expected if case.method == "Auth/AuthDisable" else not expected.startswith((DENIED, "error"))
+    assert not expected.startswith((DENIED, "error"))
     assert await check_and_answer(case, "app") == expected
 
 
