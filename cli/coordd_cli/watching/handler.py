@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
-import psutil
+lazy import psutil
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
