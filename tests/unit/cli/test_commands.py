@@ -62,6 +62,7 @@ from coordd.messages.local import (
     DeregisterService,
     ListLocalChecks,
     ListLocalServices,
+    PollChecks,
     RegisterService,
     SetMaintenance,
     UpdateTtlCheck,
@@ -75,6 +76,7 @@ from coordd.messages.query import (
     Registered,
     RegisteredService,
 )
+from coordd.messages.results import RestartProgress
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
@@ -402,6 +404,7 @@ def test_ttl_check_updates(agent_cli: Cli, agent: SmallCluster) -> None:
 
 def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {SetMaintenance: Ok(7), ListLocalServices: ReadResult(1, Catalog(()))}
+    agent.replies[PollChecks] = ReadResult(1, RestartProgress("done"))
     for words, sentence, request in (
         (("on", "web", "--reason", "new disk"), "maintenance of web is on\n", SetMaintenance("web", "new disk")),
         (("on",), "maintenance of this host is on\n", SetMaintenance("", "")),

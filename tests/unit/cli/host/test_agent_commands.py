@@ -8,8 +8,9 @@ import pytest
 
 from coordd.messages.client import Error, Ok, ReadResult
 from coordd.messages.command import CheckDefinition
-from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, ReadLog, Reload, SetMaintenance
+from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, PollChecks, ReadLog, Reload, SetMaintenance
 from coordd.messages.query import CheckInfo, Checks, Registered
+from coordd.messages.results import RestartProgress
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -24,6 +25,7 @@ def test_maint_accepts_consuls_flags(agent_cli: Cli, agent: SmallCluster) -> Non
     checks = Checks(tuple(CheckInfo("h1", check, "", (), 0, 0) for check in (kept_out, other)))
     agent.replies = {SetMaintenance: Ok(7), ListLocalChecks: ReadResult(1, checks)}
     agent.replies[ListLocalServices] = ReadResult(1, Registered(()))
+    agent.replies[PollChecks] = ReadResult(1, RestartProgress("done"))
     for words, request in (
         ("-enable -service=web -reason=disk", SetMaintenance("web", "disk")),
         ("-enable", SetMaintenance("", "")),

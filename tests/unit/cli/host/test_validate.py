@@ -135,7 +135,6 @@ def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: E
     done = coordctl("validate", str(etc / "agent.toml"), environment=environment)
     assert (done.returncode, done.stdout) == (0, f"{etc / 'agent.toml'}: valid\n")
     expected = (
-        "address = 0.0.0.0",
         f"{etc / 'token'} has mode 0644",
         f"{file}: only services and checks are read; ignoring ports",
         f"{file}: service: ignoring socket_path",
