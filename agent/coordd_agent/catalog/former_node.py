@@ -6,7 +6,7 @@ instance is registered together with the drain's effect, and its drain follows (
 """
 
 import logging
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from pathlib import Path
 
 import msgspec
@@ -17,7 +17,7 @@ from coordd.client import request_types
 from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.messages import drain
 from coordd.messages.client import Read, ReadResult
-from coordd.messages.command import Register
+from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.query import (
     Catalog,
     Checks,
@@ -30,6 +30,7 @@ from coordd.messages.query import (
     QueryResult,
 )
 from coordd_agent.catalog.diff import CatalogCopy, LocalNode, SyncCommand
+from coordd_agent.catalog.sent_tags import SentTags
 from coordd_agent.catalog.state_file import StateFile
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.services.identity import Rename
@@ -43,23 +44,30 @@ _CALL_S = 10.0
 class _Saved(msgspec.Struct, frozen=True):
     reasons: dict[str, str] = {}
     tags: dict[str, tuple[str, ...]] = {}
+    inherited: dict[str, dict[str, tuple[str, ...]]] = {}
 
 
 class FormerNode:
-    def __init__(self, directory: Path | None, cluster: ClusterClient, rename: Rename | None) -> None:
+    def __init__(
+        self, directory: Path | None, cluster: ClusterClient, rename: Rename | None, sent_tags: SentTags
+    ) -> None:
         """`rename` is the enrolment that has given this host a new node id, if there is one."""
         self._file = StateFile(directory, FILE, _Saved())
         self._cluster = cluster
         self._rename = rename
+        self._sent_tags = sent_tags
         self._reasons = dict(self._file.content.reasons)
         """The drains that the new node still lacks, as in `drain.reasons`."""
         self._tags = dict(self._file.content.tags)
-        """The catalog's tags of the services with `enable_tag_override` that the new node still lacks."""
+        """The former node's tags that the new node still lacks. They include services without
+        `enable_tag_override` in the catalog, because an override may omit that flag."""
+        self._inherited = self._file.content.inherited
+        """The tags that another host has left under the new name, by that name and the service's id."""
 
-    async def collect(self, node: LocalNode, known: LocalNode | None) -> None:
-        """Save the drains and tags of this host's former nodes. `known` is the catalog's node of the new name.
+    async def collect(self, node: LocalNode, copy: CatalogCopy) -> None:
+        """Save the drains and tags of this host's former nodes. `copy` is the catalog's entry of the new name.
         Raises: CoorddError."""
-        if known is not None and (known.name, known.node_id) == (node.name, node.node_id):
+        if (known := copy.node) is not None and (known.name, known.node_id) == (node.name, node.node_id):
             return
         await self._collect(node, node.node_id, self._cluster.token)
         if self._rename and self._rename.former_id:
@@ -67,7 +75,13 @@ class FormerNode:
                 await self._collect(node, self._rename.former_id, self._rename.former_token)
             except DeniedError:
                 await self._collect(node, self._rename.former_id, self._cluster.token)
-        await self._file.save(_Saved(dict(self._reasons), dict(self._tags)))
+        inherited = {key: service.tags for key, service in copy.services.items() if key in self._tags}
+        self._inherited = {node.name: inherited} if inherited else {}
+        await self._sent_tags.save()
+        await self._save()
+
+    async def _save(self) -> None:
+        await self._file.save(_Saved(dict(self._reasons), dict(self._tags), self._inherited))
 
     async def _collect(self, node: LocalNode, node_id: str, token: str) -> None:
         for former in (await self._read(ListNodes(node_id), Nodes, token)).nodes if node_id else ():
@@ -80,8 +94,9 @@ class FormerNode:
         after = ""
         while True:
             page = await self._read(NodeCatalog(node, after), Catalog, token)
-            services = (info.service for entry in page.entries for info in entry.services)
-            self._tags |= {service.id: service.tags for service in services if service.enable_tag_override}
+            for info in (info for entry in page.entries for info in entry.services):
+                self._tags[info.service.id] = info.service.tags
+                self._sent_tags.carry_over(info.service, is_unmodified=info.modify_index == info.create_index)
             if not (after := page.next):
                 return
 
@@ -104,9 +119,19 @@ class FormerNode:
         checks = {check.id: check for check in (*effects, *command.checks)}  # local maintenance replaces an effect
         return replace(command, services=services, checks=tuple(checks.values()))
 
+    def outdated(self, copy: CatalogCopy) -> set[str]:
+        """Return the services that must be written because they still have another host's tags. Call this
+        after `restore`."""
+        return self._tags.keys() & copy.services.keys()
+
+    def written(self, services: Iterable[ServiceDefinition]) -> None:
+        for service in services:
+            self._tags.pop(service.id, None)
+
     async def restore(self, node: str, copy: CatalogCopy) -> None:
         """Drain the claimed node, and those of its instances that the catalog has. Raises: CoorddError."""
-        self._tags = {key: tags for key, tags in self._tags.items() if key not in copy.services}
+        inherited = self._inherited.get(node, {})
+        self.written(service for key, service in copy.services.items() if service.tags != inherited.get(key))
         for service_id in sorted(self._reasons.keys() & {"", *copy.services}):
             reason = self._reasons[service_id]
             try:
@@ -118,7 +143,7 @@ class FormerNode:
             if (check := copy.checks.get(drain.maintenance_id(service_id))) and drain.is_effect(check):
                 del copy.checks[check.id]
             del self._reasons[service_id]
-        await self._file.save(_Saved(dict(self._reasons), dict(self._tags)))
+        await self._save()
 
 
 def _may_be_same_host(former: NodeInfo, node: LocalNode) -> bool:

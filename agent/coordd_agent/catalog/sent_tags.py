@@ -78,6 +78,16 @@ class SentTags:
             if copy.services[key].tags in self._sent[key].earlier:
                 self._set_pending(key)
 
+    def carry_over(self, service: ServiceDefinition, *, is_unmodified: bool) -> None:
+        """Compare the records with a service of the former node. A rename creates each service anew too, so
+        `renew_restored` would mistake an override with earlier tags for a restore."""
+        if (sent := self._sent.get(service.id)) is None or service.tags not in sent.earlier:
+            return
+        if is_unmodified:
+            self._set_pending(service.id)
+        else:
+            self._sent[service.id] = replace(sent, earlier=tuple(tags for tags in sent.earlier if tags != service.tags))
+
     async def save(self) -> None:
         """Save the records. Call this before a write too, because a write that fails may have had its effect."""
         self._prune()
