@@ -266,7 +266,7 @@ def test_commands_use_cached_keys_with_or_without_ttls(pair: tuple[Cluster, Clus
         remote.kv_put("a", "1")
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
     with Client(dc1.addresses, datacenter="dc2", timeout=TIMEOUT_S) as forwarding:
-        for query in (KvGet("a"), KvList("a", lasting=True), KvGet("b", with_expiry=True)):
+        for query in (KvGet("a"), KvList("a", lasting=True, with_expiring=True), KvGet("b", with_expiry=True)):
             forwarding.read(query, consistency="stale")
         dc2.servers[0].partition()
         wait_for(lambda: forwarding.read(KvGet("a"), consistency="stale").age_ms, "an age")
