@@ -10,9 +10,10 @@ watch        200 puts a second, and then 50, reach 64 watchers of etcd's API
 list         the first page of 30,000 values of 4 kB at one server, in a first list and in a later one
 reads        the CPU time of everyday reads and commands, with 300 nodes and 10,000 keys at one server
 reads-large  the same with 3,000 nodes and 100,000 keys
+reads-acl    the long lists of 3,000 nodes, with a token that may not read some nodes and services
 demo         `coordctl demo`
 
-The last three cases run only if they are named.
+The last four cases run only if they are named.
 
 All stores of a case run at the same time, and take turns. Unless stated, each has three servers. Clients use an
 agent of coordd or Consul, and etcd's leader. Times are medians in ms. A ratio is coordd's time over the other's in the
@@ -40,6 +41,7 @@ CASES = {
     "list": Case(lists.first_list),
     "reads": Case(partial(reads.reads, 300, 10_000), ("consul",), rounds=3, is_default=False),
     "reads-large": Case(partial(reads.reads, 3_000, 100_000), ("consul",), rounds=3, is_default=False),
+    "reads-acl": Case(partial(reads.restricted_reads, 3_000), ("consul",), rounds=3, is_default=False),
     "demo": Case(commands.demo, is_default=False),
 }
 

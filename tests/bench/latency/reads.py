@@ -1,9 +1,10 @@
 """Measures the CPU time of everyday reads and commands through each interface, at one size of the state.
 
-A row is the sum over one server, its agent, and the command if there is one. Consul is a single process. Each read is
-the first after a change, unless its row says "repeated". The data and the targets of each round follow from the seed,
-so all stores get the same requests. The size of each result is checked. A request that gets an HTTP error, as when
-it exceeds the agent's deadline on a busy machine, costs `inf`.
+A row is the sum over one server, its agent, and the command if there is one. Consul is a single process. Each read
+follows an earlier read of the same target, and then one change. Long lists also have a row for their first read, which
+is measured once. The data and the targets of each round follow from the seed, so all stores get the same requests.
+The size of each result is checked. A request that gets an HTTP error, as when it exceeds the agent's deadline on a busy
+machine, costs `inf`.
 """
 
 import json
@@ -14,6 +15,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from functools import partial
@@ -39,6 +41,9 @@ from tests.support.packages import debian_program
 
 _TXN_OPERATIONS = 64
 _TIMEOUT_S = 120
+_LONG_ITEMS = 200
+_HIDDEN_NODES, _HIDDEN_SERVICES = "a", "b"
+"""The first letters of the names that the restricted token may not read."""
 _IDLE_S, _IDLE_SHARE, _MAX_IDLE_WAITS = 0.03, 0.1, 100
 
 
@@ -53,17 +58,19 @@ class _Store(NamedTuple):
     client: Client | None = None
     """None for Consul."""
     etcd_address: str = ""
+    token: str = ""
 
 
 class _Read(NamedTuple):
     name: str
     run: Callable[[], float]
     """Returns the CPU time of a command in ms, and otherwise 0."""
-    is_repeated: bool = False
+    is_long: bool = False
 
 
 @contextmanager
-def _deployed(store: Store) -> Iterator[_Store]:
+def _deployed(store: Store, *, access_control: bool = False) -> Iterator[_Store]:
+    """With `access_control`, the default policy is `allow`, and the store has a management token."""
     if isinstance(store, Installation):
         with (
             deployments.coordd_agent(1, etcd_api=True, python=store.python) as agent,
@@ -72,16 +79,27 @@ def _deployed(store: Store) -> Iterator[_Store]:
             pids = [pid for pids in agent.roles().values() for pid in pids]
             variables = {"COORD_AGENT": agent.local_socket, "COORD_SERVERS": "", "COORD_TIMEOUT_S": str(_TIMEOUT_S)}
             program = store.bin / "coordctl"
-            yield _Store(agent.http_url, agent.dns_port, "coord", pids, program, variables, client, agent.address)
+            coordd = _Store(agent.http_url, agent.dns_port, "coord", pids, program, variables, client, agent.address)
+            yield coordd._replace(token=_bootstrap(coordd)) if access_control else coordd
     else:
-        with deployments.consul_single_process() as server:
+        token = str(uuid.uuid4()) if access_control else ""
+        acl = {"enabled": access_control, "default_policy": "allow", "tokens": {"master": token}}
+        with deployments.consul_single_process(acl=acl) as server:
             program, variables = debian_program("consul", RELEASE), {"CONSUL_HTTP_ADDR": server.address}
-            yield _Store(server.address, server.dns_port, "consul", list(server.roles()["leader"]), program, variables)
+            pids = list(server.roles()["leader"])
+            yield _Store(server.address, server.dns_port, "consul", pids, program, variables, token=token)
+
+
+def _bootstrap(store: _Store) -> str:
+    with tempfile.TemporaryDirectory() as home:
+        _command(store, "acl default allow", "", home)
+        _command(store, "acl bootstrap --out root.token", "", home)
+        return Path(home, "root.token").read_text().strip()
 
 
 def _http(store: _Store, path: str, body: object = None) -> Any:
     data, method = (None, "GET") if body is None else (json.dumps(body).encode(), "PUT")
-    request = urllib.request.Request(f"{store.url}/v1/{path}", data, method=method)
+    request = urllib.request.Request(f"{store.url}/v1/{path}", data, {"X-Consul-Token": store.token}, method=method)
     with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as response:
         return json.load(response)
 
@@ -124,7 +142,7 @@ def _counted(name: str, read: Callable[[], Sized], expected: int, own: int = 0) 
             raise RuntimeError(f"{name} returned {items} items, expected {expected}")
         return 0
 
-    return _Read(name, run)
+    return _Read(name, run, is_long=expected >= _LONG_ITEMS)
 
 
 def _get(store: _Store, path: str, expected: int, own: int = 0, **values: str) -> _Read:
@@ -147,6 +165,7 @@ def _catalog_reads(store: _Store, nodes: list[Node], rng: random.Random, home: s
     get = partial(_get, store, NAME=name, NODE=node.name, RACK=node.rack, TAG=tag)
 
     yield get("catalog/services", names, 1)
+    yield get("catalog/nodes", len(nodes), 1)
     yield get("catalog/nodes?node-meta=rack:RACK", len(in_rack))
     yield get('catalog/nodes?filter=Node=="NODE"', 1)
     yield get("catalog/service/web", len(nodes))
@@ -169,10 +188,10 @@ def _catalog_reads(store: _Store, nodes: list[Node], rng: random.Random, home: s
         return
     yield get('catalog/services?filter=ServiceName=="NAME"', 1)
     yield get('catalog/services?filter="TAG" in ServiceTags', len(set(tagged)))
-    yield get('catalog/services?filter=ServiceMeta.version!=""', names, 1)._replace(is_repeated=True)
-    yield get("coordd/http_sd", len(instances))._replace(is_repeated=True)
+    yield get('catalog/services?filter=ServiceMeta.version!=""', names, 1)._replace(is_long=True)
+    yield get("coordd/http_sd", len(instances))
     yield get("coordd/http_sd?tag=TAG", len(tagged))
-    yield get("coordd/http_sd?tag=nosuch", 0)
+    yield get("coordd/http_sd?tag=nosuch", 0)._replace(is_long=True)
     healthy = sum(other.instances[0].status == "passing" for other in nodes)
     yield _counted("library: `instances(web)`", partial(store.client.instances, WEB), healthy)
     trace = f"resolve {WEB} --trace --dns-port {store.dns_port}"
@@ -206,9 +225,60 @@ def _import(store: _Store, pairs: list[dict[str, Any]], home: str) -> float:
     return _cpu_ms(store, partial(_command, store, "kv import @keys.json", "", home))
 
 
+def _restricted_reads(store: _Store, nodes: list[Node], rng: random.Random) -> Iterator[_Read]:
+    visible = [node for node in nodes if not node.name.startswith(_HIDDEN_NODES)]
+    instances = sum(not each.service.startswith(_HIDDEN_SERVICES) for node in visible for each in node.instances)
+    get = partial(_get, store, NODE=rng.choice(visible).name)
+
+    yield get("catalog/service/web", len(visible))
+    yield get("health/service/web", len(visible))
+    yield get('health/service/web?filter=Node.Node=="NODE"', 1)
+    yield get("health/state/any", len(visible) + instances, 1)
+    if store.client is not None:
+        yield get("coordd/http_sd", instances)
+
+
+def _rows(store: _Store, read: _Read, change: Callable[[], object], seen: set[str]) -> Iterator[tuple[str, float]]:
+    """Yield the names and times of a read's rows. `seen` has the reads of earlier rounds."""
+    before = _cpu_ms(store, read.run)
+    if read.is_long and read.name not in seen:
+        seen.add(read.name)
+        yield f"{read.name}, first read", before
+    change()
+    yield read.name, _cpu_ms(store, read.run)
+    if read.is_long:
+        yield f"{read.name}, unchanged", _cpu_ms(store, read.run)
+
+
+@contextmanager
+def restricted_reads(node_count: int, store: Store, settings: Settings) -> Iterator[Round]:
+    rng, versions, seen = random.Random(settings.seed), count(1), set[str]()
+    nodes = fleet.random_nodes(rng, max(2, round(node_count * settings.scale)))
+    rules = 'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n'
+    rules += f'node_prefix "{_HIDDEN_NODES}" {{ policy = "deny" }}\n'
+    rules += f'service_prefix "{_HIDDEN_SERVICES}" {{ policy = "deny" }}\n'
+    with _deployed(store, access_control=True) as deployed:
+        _write(deployed, (operation for node in nodes for operation in fleet.registration(node)))
+        _http(deployed, "acl/policy", {"Name": "reader", "Rules": rules})
+        reader = deployed._replace(token=_http(deployed, "acl/token", {"Policies": [{"Name": "reader"}]})["SecretID"])
+        _http(reader, "catalog/nodes?filter=Node==none")  # loads the agent's parser
+
+        def measure() -> Sample:
+            changed = rng.choice([node for node in nodes if not node.name.startswith(_HIDDEN_NODES)])
+            return {
+                f"{len(nodes):,} nodes, restricted token: {name}": cpu_ms
+                for read in _restricted_reads(reader, nodes, rng)
+                for name, cpu_ms in _rows(
+                    reader, read, lambda: _write(deployed, fleet.registration(changed, next(versions))), seen
+                )
+            }
+
+        yield measure
+
+
 @contextmanager
 def reads(node_count: int, key_count: int, store: Store, settings: Settings) -> Iterator[Round]:
-    rng, versions = random.Random(settings.seed), count(1)
+    rng, versions, seen = random.Random(settings.seed), count(1), set[str]()
     nodes = fleet.random_nodes(rng, max(1, round(node_count * settings.scale)))
     pairs = fleet.random_pairs(rng, max(1, round(key_count * settings.scale)))
     keys = [pair["key"] for pair in pairs]
@@ -220,16 +290,17 @@ def reads(node_count: int, key_count: int, store: Store, settings: Settings) -> 
         def measure() -> Sample:
             sample, changed, pair = dict(once), rng.choice(nodes), rng.choice(pairs)
             once.clear()
+
+            def change() -> None:
+                put = fleet.put(pair | {"value": f"{next(versions):08}"})
+                _write(deployed, (put, *fleet.registration(changed, next(versions))))
+
             for size, rows in (
                 (f"{len(keys):,} keys", _key_reads(deployed, keys, pair["key"], home)),
                 (f"{len(nodes):,} nodes", _catalog_reads(deployed, nodes, rng, home)),
             ):
                 for read in rows:
-                    change = fleet.put(pair | {"value": f"{next(versions):08}"})
-                    _write(deployed, (change, *fleet.registration(changed, next(versions))))
-                    sample[f"{size}: {read.name}"] = _cpu_ms(deployed, read.run)
-                    if read.is_repeated:
-                        sample[f"{size}: {read.name}, repeated"] = _cpu_ms(deployed, read.run)
+                    sample |= {f"{size}: {name}": cpu_ms for name, cpu_ms in _rows(deployed, read, change, seen)}
             return sample
 
         yield measure
