@@ -25,7 +25,16 @@ COMMAND = re.compile(
     r"|services (register|deregister|list|maintenance))\b(?!.* /\w)"
 )
 """The commands that need only a cluster, name no absolute path, and end by themselves."""
-NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(", "client.changes(", "signal.SIGTERM", "gevent")
+NOT_STANDALONE = (
+    "pytest_plugins",
+    "run_every(",
+    "sys.argv",
+    "Shards(",
+    "Service(",
+    "client.changes(",
+    "signal.SIGTERM",
+    "gevent",
+)
 """Marks fragments, and programs that need peers or run until they are killed."""
 FILES = {"app.yaml": "limit: 10\n", "report.sh": "#!/bin/sh\n"}
 

@@ -83,6 +83,6 @@ async def main(resolved: str, directory: Path) -> dict[str, dict[str, float | No
 
 
 if __name__ == "__main__":
-    set_up()
+    set_up(has_recursor=True)
     seen = asyncio.run(main(sys.argv[1], Path(sys.argv[2])))
     Path(sys.argv[2], "seconds.json").write_text(json.dumps(seen), encoding="utf-8")
