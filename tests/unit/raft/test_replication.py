@@ -418,15 +418,15 @@ def test_commit_notice_is_answered_if_the_logs_differ() -> None:
     assert [answer.rejected for answer in cluster.sent(AppendResponse)] == [2]
 
 
-def committed_with_delay(delay: float) -> RaftCluster:
-    """Return a cluster whose leader a has just committed an entry."""
+def committed_with_delay(delay: float, entries: int = 1) -> RaftCluster:
+    """Return a cluster whose leader a has just committed a batch of entries."""
     cluster, _ = streaming(settings=RaftSettings(notice_delay=delay))
-    cluster.propose("a", "x")
+    cluster.propose("a", *["x"] * entries)
     cluster.deliver(AppendEntries)
     for name in "abc":
         cluster.persist(name)
     cluster.deliver(AppendResponse)
-    assert cluster["a"].raft.replica.log.commit == 2
+    assert cluster["a"].raft.replica.log.commit == 1 + entries
     return cluster
 
 
@@ -457,6 +457,18 @@ def test_commit_notice_is_sent_after_the_delay() -> None:
     cluster.advance(0.001)
     cluster.tick("a")
     assert [(m.notice, m.commit) for m in cluster.sent(AppendEntries)] == [(True, 2)] * 2
+
+
+@pytest.mark.parametrize(("entries", "delay"), [(3, 0.003), (4, 0.006), (19, 0.015), (20, 0.018), (200, 0.018)])
+def test_commit_notice_waits_longer_after_a_batch(entries: int, delay: float) -> None:
+    cluster = committed_with_delay(0.003, entries)
+    assert cluster["a"].deadline == pytest.approx(cluster.now + delay)
+    cluster.advance(delay - 0.001)
+    cluster.tick("a")
+    assert not cluster.sent(AppendEntries)
+    cluster.advance(0.002)
+    cluster.tick("a")
+    assert [(m.notice, m.commit) for m in cluster.sent(AppendEntries)] == [(True, 1 + entries)] * 2
 
 
 def test_commit_notice_is_not_sent_while_the_disk_is_stalled() -> None:
