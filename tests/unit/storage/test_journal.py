@@ -42,6 +42,7 @@ pytestmark = pytest.mark.slow
 
 BLOCK = 4096
 MARK = "high_water"
+LARGE = journaled_log._LARGE_BYTES
 
 
 def journaled(directory: Path, count: int = 0, stored: int = 0, full_bytes: int = COPY_BYTES) -> JournaledLog:
@@ -122,6 +123,27 @@ def test_group_commit_costs_one_sync_and_survives_a_kill(tmp_path: Path) -> None
     assert recovered.hard_state == HardState(7, CANDIDATE)
 
 
+def test_large_batch_bypasses_an_empty_journal(tmp_path: Path) -> None:
+    log = journaled(tmp_path / "data", 1, stored=1)
+    before = (tmp_path / "data" / JOURNAL).read_bytes()
+    log.write([append(2, 2, ["large"], size=LARGE)])
+    assert (tmp_path / "data" / JOURNAL).read_bytes() == before
+    log.write([append(3, 3, ["e3"])])
+    assert log._store.last == 2
+    recovered = LogStore.open(copy_of(tmp_path / "data"), NAME)
+    assert contents(recovered) == [entry("e1"), entry("large", LARGE), entry("e3")]
+
+
+def test_large_batches_join_a_used_journal_until_it_is_full(tmp_path: Path) -> None:
+    log = journaled(tmp_path / "data", 1)
+    before = log.fdatasyncs
+    log.write([append(2, 2, ["large"], size=LARGE)])
+    assert (log.fdatasyncs, log._store.last) == (before + 1, 0)
+    for index in range(3, 3 + COPY_BYTES // LARGE):
+        log.write([append(index, index, ["large"], size=LARGE)])
+    assert log._store.last == log.last
+
+
 def test_entries_only_in_the_journal_can_be_read(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 4, stored=2)
     log.write([append(5, 4, ["x", "y"], term=2)])
@@ -163,8 +185,12 @@ def test_full_journal_wraps_around(tmp_path: Path) -> None:
     assert_complete(directory, log.last)
 
 
-def test_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
+@pytest.mark.parametrize("large_bytes", [LARGE, COPY_BYTES], ids=["bypassed", "journaled"])
+def test_wal_stays_small_although_each_write_fills_the_journal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_bytes: int
+) -> None:
     """Under load, the server runs only one maintenance step between two writes."""
+    monkeypatch.setattr(journaled_log, "_LARGE_BYTES", large_bytes)
     log = JournaledLog(filled(tmp_path / "data", 0, wal_limit=COPY_BYTES))
     run_upkeep(log)
     for index in range(1, 31):
@@ -173,8 +199,9 @@ def test_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -
     assert (tmp_path / "data" / "raft.db-wal").stat().st_size < 5 * COPY_BYTES
 
 
-def test_journal_record_never_replaces_entries_of_raft_db(tmp_path: Path) -> None:
+def test_journal_record_never_replaces_entries_of_raft_db(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries that were just flushed to make room for the record must survive too."""
+    monkeypatch.setattr(journaled_log, "_LARGE_BYTES", COPY_BYTES)
     log = journaled(tmp_path / "data", 4, stored=3)
     log.write([append(5, 5, ["big"], size=COPY_BYTES // 2)])
     log.write([append(6, 4, ["x"], term=2, size=COPY_BYTES // 2)])
@@ -297,6 +324,10 @@ def steps() -> Iterator[tuple[str, LogWrite | Base | None]]:
     yield "write", append(11, 6, ["h"], term=5)
     yield "install", Base(20, 5, 77)
     yield "write", append(12, 21, ["i"], term=6)
+    yield "upkeep", None
+    yield "write", append(13, 22, ["bypasses the journal"], term=7, vote=CANDIDATE, size=LARGE)
+    yield "write", append(14, 23, ["j"], term=7, vote=CANDIDATE)
+    yield "write", append(15, 24, ["joins the journal"], term=7, vote=CANDIDATE, size=LARGE)
     yield "close", None
 
 
