@@ -1,8 +1,8 @@
 """Compares coordd's etcd API with etcd 3.4: `python -m tests.compat.differential.etcd [--seeds 1..20] [--steps 60]`
 
-Both get the same random requests for binary keys, through the JSON gateway. Revisions are compared by their order,
-since coordd's have gaps, and errors by their status. Each difference is printed with a minimal sequence of requests,
-and makes the exit code 1.
+Both get the same random requests through the JSON gateway. The keys are binary, or only UTF-8 with `--text-keys`.
+Revisions are compared by their order, since coordd's have gaps, and errors by their status. Each difference is printed
+with a minimal sequence of requests, and makes the exit code 1.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
+from coordd.messages.key_bytes import text_of
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.compat.differential.shrinking import shorten
@@ -40,6 +41,7 @@ PARTS = [
     b"\xff",
     *(c.encode() for c in "\x80¿Àé"),
 ]
+TEXT_PARTS = [part for part in PARTS if text_of(part).encode() == part]
 OWN = ("cluster_id", "member_id", "raft_term")
 REVISIONS = ("create_revision", "mod_revision", "revision")
 
@@ -59,8 +61,8 @@ class Step(NamedTuple):
 # ----------------------------------------------------------------------------------------------------
 
 
-def draw_steps(rng: random.Random, count: int) -> list[Step]:
-    keys = [b"".join(rng.choices(PARTS, k=rng.randint(1, 3))) for _ in range(12)]
+def draw_steps(rng: random.Random, count: int, parts: list[bytes]) -> list[Step]:
+    keys = [b"".join(rng.choices(parts, k=rng.randint(1, 3))) for _ in range(12)]
     kinds = ("range", "range", "range", "put", "put", "put", "deleterange", "txn", "watch", "compaction")
     return [_draw(rng, keys, rng.choice(kinds)) for _ in range(count)]
 
@@ -278,6 +280,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", default="1..5")
     parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--text-keys", action="store_true", help="write no binary key")
     parser.add_argument("--running", nargs=2, metavar="ADDRESS", help="of coordd and of etcd: both lose all keys")
     options = parser.parse_args()
     first, _, last = options.seeds.partition("..")
@@ -292,7 +295,7 @@ def main() -> int:
             addresses = [f"127.0.0.1:{port}", stack.enter_context(etcd())]
         ours, theirs = map(Side, addresses)
         for seed in range(int(first), int(last or first) + 1):
-            steps = draw_steps(random.Random(seed), options.steps)
+            steps = draw_steps(random.Random(seed), options.steps, TEXT_PARTS if options.text_keys else PARTS)
             if (difference := first_difference(ours, theirs, steps)) is None:
                 continue
             failures += 1

@@ -17,7 +17,7 @@ from tests.correctness.etcd_guarantees.faults import StalledError, deadline
 from tests.correctness.etcd_guarantees.history import History
 from tests.correctness.etcd_guarantees.lease_workload import LeaseWorkload
 from tests.correctness.etcd_guarantees.targets import Coordd, Etcd, Target
-from tests.correctness.etcd_guarantees.workload import Workload
+from tests.correctness.etcd_guarantees.workload import KEYS, TEXT_KEYS, Workload
 from tests.support.packages import LEFT_OUT, LeftOutError
 
 _EXAMPLES = 3
@@ -32,6 +32,7 @@ def main() -> int:
     parser.add_argument("--workloads", nargs="+", choices=_WORKLOADS, default=_WORKLOADS)
     parser.add_argument("--leases", type=int, default=300, help="number of leases that are renewed on one stream")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--text-keys", action="store_true", help="write no binary key")
     parser.add_argument(
         "--skip-read-index", action="store_true", help="plant this bug, and exit with 0 only if it is found"
     )
@@ -91,7 +92,8 @@ async def _run(target: Target, histories: dict[str, History], options: argparse.
             async with deadline("the cluster to start"):
                 await target.prepare()
         if "keys" in histories:
-            await Workload(target, histories["keys"], options.seed).run(options.seconds)
+            keys = TEXT_KEYS if options.text_keys else KEYS
+            await Workload(target, histories["keys"], options.seed, keys).run(options.seconds)
         if "leases" in histories:
             await LeaseWorkload(target, histories["leases"], options.seed, options.leases).run()
     except* (StalledError, ProcessError) as group:

@@ -44,13 +44,16 @@ _LAGS = 3
 """How often one fault makes each pair of a follower and an agent lag."""
 
 KEYS = ("a/0", "a/1", "a/2", "a/\xff", "b/0", "b/1", "b/\0", "b/\xfd1")
+TEXT_KEYS = ("a/0", "a/1", "a/2", "a/~", "b/0", "b/1", "b/!", "b/}1")
+"""Keys in the same order, of which none is binary. Ranges without binary keys are read in another way."""
 LARGE_KEYS = tuple(f"c/{number}" for number in range(8))
 RANGES = (("a/", "a0"), ("b/", "b0"), ("a/1", "b/1"), ("a/", "b0"))
 LARGE_RANGE, ALL_KEYS = ("c/", "c0"), ("a", "z")
 
 
 class Workload:
-    def __init__(self, target: Target, history: History, seed: int) -> None:
+    def __init__(self, target: Target, history: History, seed: int, keys: tuple[str, ...]) -> None:
+        self._keys = keys
         self._target = target
         self._history = history
         self._seed = seed
@@ -102,7 +105,9 @@ class Workload:
         with suppress(StalledError):  # the checks report what a watch has missed
             async with deadline("watches to catch up"):
                 while not all(watcher.done() for watcher in watchers):
-                    await self._until_answered(0, *(Put(key, next(self._values)) for key in (*KEYS, LARGE_KEYS[0])))
+                    await self._until_answered(
+                        0, *(Put(key, next(self._values)) for key in (*self._keys, LARGE_KEYS[0]))
+                    )
                     await self._until_answered(0, Delete(*ALL_KEYS))
                     await asyncio.wait(watchers, timeout=0.5)
         self._history.stalled_watchers = sum(watcher.cancel() for watcher in watchers)
@@ -150,7 +155,7 @@ class Workload:
 
     def _draw_request(self, random: Random, mod_revisions: dict[str, int], revision: int) -> Request:
         """`mod_revisions` and `revision` are the last that the client has seen."""
-        key, second, third = random.sample(KEYS, 3)
+        key, second, third = random.sample(self._keys, 3)
         prev_kv = random.random() < 0.5
         put, other_put = Put(key, next(self._values), prev_kv), Put(second, next(self._values), prev_kv)
         keys = random.choice([(key, ""), *RANGES])
@@ -191,7 +196,7 @@ class Workload:
     async def _write_past_agents(self, target: Coordd) -> None:
         random = self._random("writes past the agents")
         while not self._stopping:
-            put = Put(random.choice(KEYS[:3]), next(self._values), prev_kv=False)
+            put = Put(random.choice(self._keys[:3]), next(self._values), prev_kv=False)
             async with self._writing():
                 start, revision = self._client.now(), await target.admin.put(put.key, put.value)
             outcome: Response | Failure = Response(revision, ((),)) if revision else "unknown"
@@ -204,7 +209,7 @@ class Workload:
         for token in itertools.cycle(("", READER_TOKEN)):
             if self._stopping:
                 return
-            reads = [Get(*random.choice([(random.choice(KEYS), ""), *RANGES[:2]])) for _ in range(_BURST)]
+            reads = [Get(*random.choice([(random.choice(self._keys), ""), *RANGES[:2]])) for _ in range(_BURST)]
             await asyncio.gather(*(self._client.execute(endpoint, Request((read,)), 0.5, token) for read in reads))
             await asyncio.sleep(0.04)
 
@@ -270,7 +275,7 @@ class Workload:
                 request = WatchRequest(*random.choice((LARGE_RANGE, ALL_KEYS)), start, prev_kv=True, fragment=True)
             else:
                 request = WatchRequest(
-                    *random.choice([(random.choice(KEYS), ""), ("idle", ""), *RANGES]),
+                    *random.choice([(random.choice(self._keys), ""), ("idle", ""), *RANGES]),
                     start,
                     prev_kv=random.random() < 0.5,
                     no_put=random.random() < 0.2,
@@ -365,10 +370,10 @@ class Workload:
             writer = next(index for index, endpoint in enumerate(target.endpoints) if endpoint not in victims)
             for victim in victims:
                 victim.pause()
-            for key in (*LARGE_KEYS[:2], KEYS[0]):
+            for key in (*LARGE_KEYS[:2], self._keys[0]):
                 await execute(writer, Request((Put(key, next(self._values) + LARGE * (key in LARGE_KEYS)),)), 1.0)
             reads = asyncio.gather(
-                *(execute(endpoint, Request((Get(key),))) for endpoint in self._client.endpoints for key in KEYS)
+                *(execute(endpoint, Request((Get(key),))) for endpoint in self._client.endpoints for key in self._keys)
             )
             await asyncio.sleep(0.03)
             for victim in victims:

@@ -78,7 +78,8 @@ def error_code(action: Callable[[], object]) -> str:
 # --- against the model --------------------------------------------------------------------------------------------------
 
 BYTES = [text_of(key) for key in (b"a/\x80", b"\0\xc3", b"\xf8")]
-NAMES = ["a", "a/1", "a/2", "b", "ü", *BYTES]
+TEXT_NAMES = ["a", "a/1", "a/2", "b", "ü"]
+NAMES = [*TEXT_NAMES, *BYTES]
 VALUES = [b"", b"1", b"2"]
 LEASES = ["l1", "l2"]
 ENDS = [None, None, "", "a0", "b", "a", *BYTES]
@@ -175,8 +176,12 @@ def run_in_model(model: HistoryModel, command: c.Command) -> k.OperationResult |
     return None
 
 
+@pytest.mark.parametrize("names", [NAMES, TEXT_NAMES], ids=["binary", "text"])
 @pytest.mark.parametrize("level", [5, 7])
-def test_random_operations_match_the_model(mvcc: StateHarness, level: int) -> None:
+def test_random_operations_match_the_model(
+    mvcc: StateHarness, level: int, names: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(globals(), "NAMES", names)
     if level > 5:
         mvcc.raise_level(level)
         mvcc.done(k.SetHistory(enabled=False))
