@@ -57,7 +57,7 @@ def requirements(jobs: Collection[Job]) -> list[str]:
     if any(job.stage != STATIC for job in jobs):
         required += ["mounts", "control groups", "history"]
     programs = {CONDA_FORGE.get(name, name) for job in jobs for name in job.conda_forge.split()}
-    if not all(shutil.which(program, path=environment()["PATH"]) for program in programs):
+    if "micromamba" in programs or not all(shutil.which(program, path=environment()["PATH"]) for program in programs):
         required.append("micromamba")
     if any(job.npm for job in jobs):
         required.append("npm")
