@@ -20,7 +20,7 @@ from coordd.server.runtime.tasks import Budget
 from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog, key_log
 from coordd_agent.settings import DnsSettings
-from coordd_agent.views import replicas
+from coordd_agent.views import lists, replicas
 from tests.correctness.sim.agents import readers, views
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.drains import Drains
@@ -107,6 +107,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
         mock.patch.object(catalog, "MAX_ENTRIES", plan.page_entries),
         mock.patch.object(changelog, "MAX_ENTRIES", plan.changelog_entries),
         mock.patch.object(key_log, "MAX_BYTES", plan.key_log_bytes),
+        mock.patch.object(lists, "MIN_ITEMS", 0),
         mock.patch.object(replicas, "READS_PER_PAGE", 2),
     ):
         return run_virtually(simulate)
