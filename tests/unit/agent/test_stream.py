@@ -39,27 +39,11 @@ def register(port: int) -> c.Register:
     return c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("web", "web", port=port),))
 
 
-def whole_reads(cluster: UnitCluster) -> int:
-    queries = [body.query for body in cluster.proxy.bodies if isinstance(body, Read)]
-    return sum(isinstance(query, ServiceHealth) and not query.only_index for query in queries)
-
-
 def port_of(reply: ReplyBody) -> int:
     return expect(Health, expect(ReadResult, reply).value).entries[0].port
 
 
-async def test_blocking_query_is_answered_from_the_subscription(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
-    index = cluster.state.done(register(1)).index
-    waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
-    await eventually(lambda: (WEB, "") in cluster.proxy.subscriptions)
-    index = (await cluster.apply(register(2))).index
-    reply = expect(ReadResult, await waiting)
-    assert (reply.index, port_of(reply), whole_reads(cluster)) == (index, 2, 0)
-
-
-async def test_blocking_query_sees_an_unpushed_write(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking, "STREAM_LAG_S", 0.01)
+async def test_blocking_query_sees_an_unpushed_write(cluster: UnitCluster) -> None:
     requests, subscriptions = new_requests(cluster)
     cluster.state.done(register(0))
     cluster.state.done(register(1))

@@ -6,11 +6,13 @@ from urllib.parse import quote
 
 import pytest
 
-from coordd.errors import NoPathError
+from coordd.errors import InvalidError, NoPathError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Catalog, Checks, Health, Nodes, Query, ServiceHealth, ServiceNames
-from coordd_agent.views.shared_reads import SharedReads
+from coordd.messages.query import ListInstances, ListServices
+from coordd.messages.reasons import UNREADABLE_REQUEST
+from tests.unit.agent.consul.services.traffic import Traffic, token_with
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.fixtures import StartCluster
@@ -22,34 +24,6 @@ WITH_PORT = "/v1/catalog/services?filter=ServicePort==80"
 NODES, SERVICES_PER_NODE = 4, 25
 NODE_ID = "aaaaaaaa-0000-0000-0000-00000000000"
 RULES = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\nservice "s0-1" { policy = "deny" }'
-
-
-class Traffic:
-    """Records the agent's reads."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.queries: list[Query] = []
-        self.rows = 0
-        """The instances, checks and nodes in the results."""
-        end = SharedReads._end
-
-        def record(reads: SharedReads, read: Any, result: Any) -> None:
-            self.queries.append(read.kind.key.query)
-            self.rows += _rows(result.value) if isinstance(result, ReadResult) else 0
-            end(reads, read, result)
-
-        monkeypatch.setattr(SharedReads, "_end", record)
-
-
-def _rows(value: object) -> int:
-    match value:
-        case Health(entries=rows) | Checks(checks=rows) | Nodes(nodes=rows):
-            return len(rows)
-        case Catalog():
-            return sum(len(entry.services) for entry in value.entries)
-        case ServiceNames():
-            return sum(map(_rows, value.health or ()))
-    return 0
 
 
 async def register(
@@ -71,15 +45,19 @@ async def register_fleet(consul: ConsulApi) -> None:
         )
 
 
-async def token_with(api: AclApi, rules: str) -> str:
-    policy = await api.create("/v1/acl/policy", Name="p", Rules=rules)
-    return str((await api.create("/v1/acl/token", Policies=[{"ID": policy["ID"]}]))["SecretID"])
+def refuse_all_instances(consul: ConsulApi) -> None:
+    """Make the server refuse `ListInstances`, as a server of 0.10 does."""
+    refusal = InvalidError("unknown query", reason=UNREADABLE_REQUEST)
+    consul.cluster.proxy.on_request = lambda request: refusal if isinstance(query_of(request), ListInstances) else None
 
 
 @pytest.mark.parametrize("target", [HTTP_SD, WITH_PORT])
-async def test_many_services_take_few_reads(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, target: str) -> None:
+@pytest.mark.parametrize("is_old_server", [False, True])
+async def test_many_services_take_few_reads(consul: ConsulApi, target: str, is_old_server: bool) -> None:
+    if is_old_server:
+        refuse_all_instances(consul)
     await register_fleet(consul)
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(consul)
     assert len((await consul.get(target)).json) == NODES * SERVICES_PER_NODE
     assert len(traffic.queries) < 20
 
@@ -88,17 +66,19 @@ async def test_large_service_is_paginated_and_batches_are_bounded(
     consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.selection._BATCH_INSTANCES", 30)
+    refuse_all_instances(consul)
     await register_fleet(consul)
     await register(consul, 0, (ServiceDefinition(f"web{number}", "web", port=80) for number in range(31)))
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(consul)
     assert len((await consul.get(HTTP_SD)).json) == NODES * SERVICES_PER_NODE + 31
     assert [len(names) for query in traffic.queries if (names := getattr(query, "health_of", ()))] == [30, 30, 30, 10]
-    assert ServiceHealth("web") in traffic.queries
+    assert "web" in [query.service for query in traffic.queries if isinstance(query, ServiceHealth)]
 
 
 @pytest.mark.parametrize("target", [HTTP_SD, WITH_PORT])
 async def test_batch_above_the_frame_limit_is_read_service_by_service(consul: ConsulApi, target: str) -> None:
     """Each instance repeats the 400 kB of its node's checks."""
+    refuse_all_instances(consul)
     await register_fleet(consul)
     await register(consul, 1, (), (CheckDefinition(f"c{at}", "c", "passing", output="x" * 4000) for at in range(100)))
     assert len((await consul.get(target)).json) == NODES * SERVICES_PER_NODE
@@ -125,20 +105,20 @@ async def test_service_above_the_frame_limit_hides_no_other(consul: ConsulApi, t
     ],
 )
 async def test_tags_and_metadata_of_a_filter_become_hints(
-    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, path: str, expression: str
+    consul: ConsulApi, path: str, expression: str
 ) -> None:
     for node in range(NODES):
         await register(consul, node, (ServiceDefinition("web", "web", (f"t{node}",)),))
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(consul)
     assert len((await consul.get(filtered(path, expression, ""))).json) == traffic.rows == 1
 
 
 @for_each(("query", "count"), [("tag=nosuch", 0), ("tag=tag-S1-1", 1), ("node-meta=rack:r2", SERVICES_PER_NODE)])
 async def test_http_sd_reads_only_services_that_can_match(
-    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch, query: str, count: int
+    consul: ConsulApi, query: str, count: int
 ) -> None:
     await register_fleet(consul)
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(consul)
     assert len((await consul.get(f"{HTTP_SD}?{query}")).json) == count
     assert traffic.rows <= count + 1  # the failing check
 
@@ -146,21 +126,37 @@ async def test_http_sd_reads_only_services_that_can_match(
 @pytest.mark.parametrize("is_restricted", [False, True])
 @pytest.mark.parametrize("target", [f"{HTTP_SD}?", f"{WITH_PORT}&"])
 async def test_repeated_request_reads_no_instances(
-    acl_api: AclApi, monkeypatch: pytest.MonkeyPatch, target: str, is_restricted: bool
+    acl_api: AclApi, target: str, is_restricted: bool
 ) -> None:
     await register_fleet(acl_api)
     target += f"token={await token_with(acl_api, RULES) if is_restricted else acl_api.root}"
     first = await acl_api.get(target)
     assert len(first.json) == NODES * SERVICES_PER_NODE - is_restricted
     await acl_api.as_root("PUT", "/v1/kv/unrelated")
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(acl_api)
     assert await acl_api.get(target) == first
     assert traffic.rows < 5
 
 
+async def test_services_with_a_filter_have_the_index_of_a_wait_without_reading_the_names(consul: ConsulApi) -> None:
+    await register_fleet(consul)
+    await register(consul, 0, (), (CheckDefinition("of-node", "c", "warning"),))
+    traffic = Traffic(consul)
+    index = (await consul.get(WITH_PORT)).index
+    assert not any(isinstance(query, ListServices) for query in traffic.queries)
+    assert (await consul.get(f"{WITH_PORT}&index=1")).index == index
+
+
+@pytest.mark.parametrize("mode", ["", "&index=1"])
+async def test_registered_service_replaces_the_servers_even_if_it_does_not_match(consul: ConsulApi, mode: str) -> None:
+    target = f"/v1/catalog/services?filter=ServicePort!=80{mode}"
+    assert list((await consul.get(target)).json) == ["consul"]
+    await register(consul, 0, (ServiceDefinition("consul", "consul", port=80),))
+    assert (await consul.get(target)).json == {}
+
+
 @pytest.mark.parametrize("is_restricted", [False, True])
 async def test_repeated_request_shows_each_change(acl_api: AclApi, is_restricted: bool) -> None:
-    """A `stale` read is never answered from the cache, so it gives the expected response."""
     await register_fleet(acl_api)
     token = await token_with(acl_api, RULES) if is_restricted else acl_api.root
     in_rack = "/v1/catalog/services?filter=" + quote("ServicePort == 80 and NodeMeta.rack != none")
@@ -177,7 +173,7 @@ async def test_repeated_request_shows_each_change(acl_api: AclApi, is_restricted
         await acl_api.cluster.apply(change)
         targets = f"{HTTP_SD}?token={token}", f"{in_rack}&token={token}"
         bodies = [(await acl_api.get(target)).body for target in targets]
-        assert bodies == [(await acl_api.get(f"{target}&stale")).body for target in targets] != before
+        assert bodies == [(await AclApi(acl_api.cluster).get(target)).body for target in targets] != before
         before = bodies
 
 
@@ -273,9 +269,9 @@ def filtered(path: str, expression: str, token: str) -> str:
     return f"/v1/{path}?filter={quote(expression)}&token={token}"
 
 
-async def test_filter_with_an_equality_reads_few_rows(acl_api: AclApi, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_filter_with_an_equality_reads_few_rows(acl_api: AclApi) -> None:
     await register_fleet(acl_api)
-    traffic = Traffic(monkeypatch)
+    traffic = Traffic(acl_api)
     for path, expression, _ in NARROW:
         traffic.rows = 0
         assert (await acl_api.get(filtered(path, expression, acl_api.root))).status == 200
