@@ -29,6 +29,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
 from coordd.server.requests.filtered_index import RestrictedIndexes
+from coordd.server.requests.results import with_changelog
 from coordd.server.requests.watches import BatchCursor, StreamState, Subscription, Watches, owner_of
 from coordd.server.rpc import answer_cache
 from coordd.server.rpc.answer_cache import Cached, encode_query
@@ -200,15 +201,7 @@ class Stream:
         age = self._node.age(now)
 
         def prepare() -> Callable[[StateView], _Batch]:
-            current = self._node.machine
-            changelog = current.feeds.copy_changelog(reader.query)
-
-            def read(machine: StateView) -> _Batch:
-                if machine is not current:  # without a snapshot, the job runs on the current state
-                    machine.feeds.use_changelog(changelog)
-                return _read_batch(reader, key[2], max_bytes, machine)
-
-            return read
+            return with_changelog(self._node.machine, reader.query, partial(_read_batch, reader, key[2], max_bytes))
 
         then = partial(self._finish, watch, state, key, None if age is None else now - age)
         self._node.queries.defer(Job(prepare, then, owner_of(watch), now + MAX_S, (key, max_bytes)))

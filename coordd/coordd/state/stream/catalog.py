@@ -13,9 +13,10 @@ from coordd.state import views
 from coordd.state.access import visible
 from coordd.state.file.indexes import OWNER
 from coordd.state.rows import Rows
+from coordd.state.stream import refresh
 from coordd.state.stream.changelog import Position
 from coordd.state.stream.feed import Changes, Page
-from coordd.state.topics import Topic, fold
+from coordd.state.topics import fold
 from coordd.types import Index
 
 MAX_ENTRIES, MAX_ROWS, MAX_BYTES = 128, 384, 256 * 1024
@@ -23,16 +24,11 @@ MAX_ENTRIES, MAX_ROWS, MAX_BYTES = 128, 384, 256 * 1024
 for itself, its node and each check, and `MAX_ROWS` take about half of the query budget."""
 MAX_TOUCHES = 1_024
 """A chunk of changes also ends after this many touches, including those that the token may not see."""
-_TOUCH_COST = 2
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _CatalogFeed[Q: (ServiceHealth, ListNodes), E](ABC):
-    @abstractmethod
-    def _topic(self, query: Q) -> Topic:
-        """Return the topic under which the changelog has the query's entries."""
-
     @abstractmethod
     def _keys(self, rows: Rows, query: Q, authorizer: Authorizer, cursor: str) -> list[str]:
         """Return the keys of the next `MAX_ENTRIES` entries. Some of them may be hidden."""
@@ -53,10 +49,10 @@ class _CatalogFeed[Q: (ServiceHealth, ListNodes), E](ABC):
         return has_deltas(query)
 
     def version(self, rows: Rows, query: Q) -> Index:
-        return rows.topic_index(self._topic(query))
+        return rows.topic_index(refresh.topic(query))
 
     def page(self, rows: Rows, query: Q, authorizer: Authorizer, cursor: str) -> Page:
-        position = Position(max(self.version(rows, query), self._floor(rows, query)))
+        position = Position(max(self.version(rows, query), refresh.floor(rows, refresh.topic(query))))
         keys = self._keys(rows, query, authorizer, cursor)
         entries, size, row_count = [], 0, 0
         for key in keys:
@@ -69,15 +65,15 @@ class _CatalogFeed[Q: (ServiceHealth, ListNodes), E](ABC):
         return Page(self._result(entries), keys[-1] if len(keys) == MAX_ENTRIES else "", position, size)
 
     def changes(self, rows: Rows, query: Q, authorizer: Authorizer, position: Position) -> Changes | None:
-        floor = self._floor(rows, query)
+        floor = refresh.floor(rows, refresh.topic(query))
         complete = position.index - 1 if position.key else position.index
         if complete < min(floor, self.version(rows, query)):
             return None
         entries: dict[str, E | None] = {}
         changed = size = row_count = 0
         more = False
-        for number, touch in enumerate(rows.changelog.after(self._topic(query), position)):
-            rows.meter.spend(_TOUCH_COST)
+        for number, touch in enumerate(rows.changelog.after(refresh.topic(query), position)):
+            rows.meter.spend(refresh.TOUCH_COST)
             key = self._visible_key(query, authorizer, touch.key)
             is_full = len(entries) == MAX_ENTRIES or size >= MAX_BYTES or row_count >= MAX_ROWS
             if more := number == MAX_TOUCHES or (is_full and bool(key)):
@@ -92,9 +88,6 @@ class _CatalogFeed[Q: (ServiceHealth, ListNodes), E](ABC):
         removed = tuple(key for key, entry in entries.items() if entry is None)
         return Changes(value, removed, changed, position if more else Position(max(position.index, floor)), more, size)
 
-    def _floor(self, rows: Rows, query: Q) -> Index:
-        return max(rows.changelog.floor(self._topic(query)), rows.restored_at)
-
 
 def _row_count(entry: object) -> int:
     return 2 + len(entry.checks) if isinstance(entry, HealthEntry) else 1
@@ -102,9 +95,6 @@ def _row_count(entry: object) -> int:
 
 class InstanceFeed(_CatalogFeed[ServiceHealth, HealthEntry]):
     """A touch names the node, the instance and its service, which decide who may know of it."""
-
-    def _topic(self, query: ServiceHealth) -> Topic:
-        return ("mesh" if query.mesh else "service", fold(query.service))
 
     def _keys(self, rows: Rows, query: ServiceHealth, authorizer: Authorizer, cursor: str) -> list[str]:
         if not (query.service and authorizer.sees("", query.service)):
@@ -139,9 +129,6 @@ class InstanceFeed(_CatalogFeed[ServiceHealth, HealthEntry]):
 
 
 class NodeFeed(_CatalogFeed[ListNodes, NodeInfo]):
-    def _topic(self, query: ListNodes) -> Topic:
-        return ("nodes",)
-
     def _keys(self, rows: Rows, query: ListNodes, authorizer: Authorizer, cursor: str) -> list[str]:
         readable = visible.where(authorizer, "node", "nodes", "node", "node")
         tail = f"WHERE {readable.text} AND node > ? ORDER BY node LIMIT ?"
