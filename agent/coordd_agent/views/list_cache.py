@@ -44,8 +44,9 @@ def _common_ends(old: Sequence[object], new: Sequence[object]) -> tuple[int, int
     shorter = min(len(old), len(new))
     if old is new:
         return shorter, 0
-    head = next(compress(count(), map(is_not, old, new)), shorter)
-    return head, min(shorter - head, next(compress(count(), map(is_not, reversed(old), reversed(new))), shorter))
+    head = next(compress(count(), map(is_not, old, new, strict=False)), shorter)
+    tail = next(compress(count(), map(is_not, reversed(old), reversed(new), strict=False)), shorter)
+    return head, min(tail, shorter - head)
 
 
 class Entry(NamedTuple):

@@ -15,7 +15,6 @@ from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscri
 from coordd.messages.query import Health, HealthEntry, NodeInfo, ServiceHealth, ServiceInfo
 from coordd.messages.stream import Delta
 from coordd_agent.dns.views import ConversionCache
-from coordd_agent.requests import blocking
 from coordd_agent.views import table
 from coordd_agent.views.disk_format import Content, Moment, encode
 from coordd_agent.views.dns_pins import CachedView

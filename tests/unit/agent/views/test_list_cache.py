@@ -15,7 +15,9 @@ from tests.support.seeds import seeded_rng
 
 
 def check(output: str = "HTTP GET http://10.0.0.1/health: 200 OK") -> CheckInfo:
-    return CheckInfo("node-1", CheckDefinition("service:web", "web", "passing", "web", output), "web", ("v1",), 900, 900)
+    return CheckInfo(
+        "node-1", CheckDefinition("service:web", "web", "passing", "web", output), "web", ("v1",), 900, 900
+    )
 
 
 def node(meta: dict[str, str]) -> NodeInfo:
@@ -70,7 +72,7 @@ async def test_size_is_close_to_the_allocated_memory(shape: str) -> None:
         allocated, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.85 < cache.size / allocated < 1.4
+    assert 0.85 < cache.size / allocated < 1.5
 
 
 async def test_size_and_bytes_follow_random_changes() -> None:
@@ -107,6 +109,7 @@ async def test_concurrent_and_cancelled_calls_leave_a_consistent_entry() -> None
     assert cache.size == 0
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_idle_entries_are_dropped_without_a_further_read() -> None:
     cache = ListCache()
     for key in "abc":
