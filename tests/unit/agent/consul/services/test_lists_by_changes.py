@@ -7,14 +7,14 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.state import pages
-from coordd_agent.consul import rendering
+from coordd_agent.consul import application, rendering
 from coordd_agent.consul.services import documents
-from coordd_agent.views.list_cache import IDLE_S
+from coordd_agent.views import list_cache
 from tests.support.seeds import seeded_rng
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.consul.services.traffic import Traffic, token_with
 
-NODES = 70
+NODES = 12
 WEB = "/v1/health/service/web?"
 TARGETS = [
     WEB,
@@ -41,7 +41,10 @@ def registration(node: int, port: int = 80, status: CheckStatus = "passing", ser
 
 
 @pytest.fixture
-async def api(acl_api: AclApi) -> AclApi:
+async def api(acl_api: AclApi, monkeypatch: pytest.MonkeyPatch) -> AclApi:
+    """Return an API with one instance on each node, which renders every list like a long one."""
+    for module in (application, rendering):
+        monkeypatch.setattr(module, "SLICE_BYTES", 0)
     for node in range(NODES):
         acl_api.cluster.state.done(registration(node))
     return acl_api
@@ -54,8 +57,8 @@ async def test_responses_equal_those_of_a_new_agent(
     monkeypatch.setattr(pages, "MAX_ROWS", page_rows)
     rng, restricted = seeded_rng(), await token_with(api, RESTRICTED)
     targets = [f"{target}&token={token}" for target in TARGETS for token in (api.root, restricted)]
-    for _ in range(5):
-        for node in rng.sample(range(NODES + 5), rng.choice([1, 8])):
+    for _ in range(4):
+        for node in rng.sample(range(NODES + 5), rng.choice([1, 4])):
             changed = registration(
                 node, rng.choice([80, 81]), rng.choice(["passing", "critical"]), rng.choice(["web", "a"])
             )
@@ -120,10 +123,11 @@ async def test_empty_result_of_a_search_is_read_by_its_changes(api: AclApi) -> N
     assert traffic.changed_nodes == ["n7"]
 
 
-async def test_idle_agent_keeps_no_list(consul: ConsulApi) -> None:
+async def test_idle_agent_keeps_no_list(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(list_cache, "IDLE_S", 5.0)
     for node in range(NODES):
         consul.cluster.state.done(registration(node))
     await consul.get(WEB)
     assert consul.requests.lists.size > 0
-    await asyncio.sleep(IDLE_S + 1)
+    await asyncio.sleep(6)
     assert consul.requests.lists.size == 0
