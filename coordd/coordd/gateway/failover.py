@@ -18,7 +18,7 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     """Return the read to forward, and the authorizer for `filtered`, or None if it hides nothing.
     Raises: InvalidError unless the request is for the instances of `forwarded.service`."""
     query = body.query if isinstance(body, Read) else None
-    if not (isinstance(body, Read) and isinstance(query, ServiceHealth)) or (
+    if not (isinstance(body, Read) and type(query) is ServiceHealth) or (
         query.service != forwarded.service or query.address
     ):
         raise InvalidError("a request with `service` may only query the health of that service")
@@ -30,8 +30,10 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
     if hides or is_cached:
-        # A page's cursor would name hidden nodes, and invented cursors or hints would fill the cache.
-        body = msgspec.structs.replace(body, query=msgspec.structs.replace(without_hints(query), after=None))
+        # Cursors and changes would name hidden nodes, and invented cursors, checkpoints or hints would fill the cache.
+        body = msgspec.structs.replace(
+            body, query=msgspec.structs.replace(without_hints(query), after=None, since=None)
+        )
     return body, authorizer if hides else None
 
 

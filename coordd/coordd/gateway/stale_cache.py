@@ -40,6 +40,7 @@ from coordd.messages.query import (
     KvList,
     ListChecks,
     ListNodes,
+    ListServices,
     ListSessions,
     ListTokens,
     NodeCatalog,
@@ -63,15 +64,16 @@ _FILE_TTL_S = 7 * 24 * 3600.0
 _NEW_FIELDS: dict[type, dict[str, object]] = {
     KvGet: {"with_expiry": False},
     KvList: {"since": 0, "with_scope": False, "with_expiring": False},
-    ListChecks: {"servers": False, "node_meta": (), "without_services": False},
-    ListNodes: {"after": None, "node_meta": ()},
+    ListChecks: {"servers": False, "node_meta": (), "without_services": False, "since": None},
+    ListNodes: {"after": None, "node_meta": (), "since": None},
+    ListServices: {"loopback": False},
     ListSessions: {"after": None, "only_index": False},
     ListTokens: {"after": None, "only_index": False},
     NodeCatalog: {"after": None, "brief_checks": False, "without_services": False},
     OwnToken: {"sso": False},
-    ServiceHealth: {"tags": (), "node_meta": (), "without_checks": False},
+    ServiceHealth: {"tags": (), "node_meta": (), "without_checks": False, "since": None, "node": ""},
 }
-"""The query fields that 0.7.0 lacks, with their defaults. Keys omit these defaults, so that the file
+"""The query fields that earlier releases lack, with their defaults. Keys omit these defaults, so that the file
 still serves after an upgrade or a rollback."""
 _encoder = msgspec.msgpack.Encoder()
 _health = msgspec.msgpack.Decoder(Health)

@@ -23,7 +23,13 @@ pytestmark = pytest.mark.needs("history")
 NODES, ROUNDS = 90, 8
 SERVICES = ["web", "db", *(f"s{number}" for number in range(20))]
 FILTERS = {
-    "catalog/services": ["ServicePort == 81", "Node == n7", "NodeMeta.rack == a", "v1 in ServiceTags", "ServiceName == db"],
+    "catalog/services": [
+        "ServicePort == 81",
+        "Node == n7",
+        "NodeMeta.rack == a",
+        "v1 in ServiceTags",
+        "ServiceName == db",
+    ],
     "catalog/service/web": ["Node == n7", "ServiceMeta.version == a"],
     "catalog/nodes": ["Meta.rack == a"],
     "health/service/web": ["Node.Node == n7", "Service.Port == 81", 'Node.Node matches "1$"'],
@@ -56,7 +62,9 @@ def get(agent: AgentProcess, target: str, token: str, encoding: str) -> tuple[in
     """Return a response without the headers that depend on the time or on the compression."""
     sent = {"X-Consul-Token": token, "Accept-Encoding": encoding}
     try:
-        response = urllib.request.urlopen(urllib.request.Request(f"{agent.http}/v1/{target}", headers=sent), timeout=TIMEOUT_S)
+        response = urllib.request.urlopen(
+            urllib.request.Request(f"{agent.http}/v1/{target}", headers=sent), timeout=TIMEOUT_S
+        )
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -71,17 +79,36 @@ def get(agent: AgentProcess, target: str, token: str, encoding: str) -> tuple[in
 
 
 def put(agent: AgentProcess, path: str, body: object, token: str = "") -> Any:
-    request = urllib.request.Request(f"{agent.http}/v1/{path}", msgspec.json.encode(body), {"X-Consul-Token": token}, method="PUT")
+    request = urllib.request.Request(
+        f"{agent.http}/v1/{path}", msgspec.json.encode(body), {"X-Consul-Token": token}, method="PUT"
+    )
     with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
         return msgspec.json.decode(response.read())
 
 
 def registration(rng: random.Random, node: int, service_id: str) -> dict[str, object]:
     name, version = "web" if service_id == "web" else rng.choice(SERVICES), {"version": rng.choice("ab")}
-    service = {"ID": service_id, "Service": name, "Tags": rng.sample(["v1", "v2"], 1), "Port": rng.choice([0, 80, 81]), "Meta": version}
+    service = {
+        "ID": service_id,
+        "Service": name,
+        "Tags": rng.sample(["v1", "v2"], 1),
+        "Port": rng.choice([0, 80, 81]),
+        "Meta": version,
+    }
     owner = rng.choice([service_id, service_id, ""])
-    check = {"CheckID": f"c-{owner}", "Name": "c", "ServiceID": owner, "Status": rng.choice(["passing", "passing", "critical"])}
-    return {"Node": f"n{node}", "Address": "10.0.0.1", "NodeMeta": {"rack": rng.choice("ab")}, "Service": service, "Check": check}
+    check = {
+        "CheckID": f"c-{owner}",
+        "Name": "c",
+        "ServiceID": owner,
+        "Status": rng.choice(["passing", "passing", "critical"]),
+    }
+    return {
+        "Node": f"n{node}",
+        "Address": "10.0.0.1",
+        "NodeMeta": {"rack": rng.choice("ab")},
+        "Service": service,
+        "Check": check,
+    }
 
 
 def change(rng: random.Random, agent: AgentProcess, root: str) -> None:
@@ -99,7 +126,9 @@ def test_lists_equal_those_of_an_old_agent(tmp_path: Path, has_old_servers: bool
     with ExitStack() as stack:
         cluster = stack.enter_context(ServerCluster(tmp_path, 1))
         cluster.servers[0].environment = {"PYTHONPATH": source} if has_old_servers else {}
-        cluster.bootstrap(wait_for_level=not has_old_servers, preload=["from coordd.state import pages; pages.MAX_ROWS = 37"])
+        cluster.bootstrap(
+            wait_for_level=not has_old_servers, preload=["from coordd.state import pages; pages.MAX_ROWS = 37"]
+        )
         old = stack.enter_context(AgentProcess(cluster, "old", source=source))
         new = stack.enter_context(AgentProcess(cluster, "new"))
         old.start()

@@ -18,8 +18,9 @@ from coordd.messages import command as c
 from coordd.messages import gateway as g
 from coordd.messages.client import Body, Consistency, Read, ReadResult, View
 from coordd.messages.codec import wrap_for_forwarding
+from coordd.messages.pages import NO_CHECKPOINT
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
+from coordd.messages.query import Health, ListChecks, ListInstances, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import RequestHarness
@@ -123,8 +124,17 @@ def test_filtered_instances_stay_marked_as_unselected(remote: Remote) -> None:
 
 
 async def test_filtered_failover_has_no_pages_or_hints(fixture: GatewayFixture, remote: Remote) -> None:
-    await instances(fixture, remote, Read(ServiceHealth("db", after="secret", without_checks=True)), "db")
+    await instances(
+        fixture, remote, Read(ServiceHealth("db", after="secret", without_checks=True, since=NO_CHECKPOINT)), "db"
+    )
     assert [query for query, _ in remote.requests] == [ServiceHealth("db")]
+
+
+async def test_failover_refuses_the_instances_of_all_services(fixture: GatewayFixture) -> None:
+    fixture.server.send(wrap_for_forwarding("dc2", Read(ServiceHealth("db")), "db", ""), token="db")
+    forwarded = msgspec.structs.replace(expect(g.Forward, *fixture.children[-1].receive()), service="")
+    with pytest.raises(InvalidError):
+        failover.request(forwarded, Read(ListInstances()))
 
 
 async def test_cache_counts_the_bytes_of_queries() -> None:

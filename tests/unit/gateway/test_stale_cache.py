@@ -22,6 +22,7 @@ from coordd.messages.query import (
     KvPairs,
     ListChecks,
     ListNodes,
+    ListServices,
     ListSessions,
     ListTokens,
     NodeCatalog,
@@ -246,12 +247,14 @@ async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.Mo
     [
         (KvList("a/", after=""), "7e06f942b3afa861"),
         (NodeCatalog("n1"), "9643dabb8cd42bae"),
+        (ListNodes(), "0790c33a8840978e"),
+        (ListServices(), "968867064691617a"),
         (ListChecks(), "676f774fafb8db5d"),
         (ServiceHealth("web"), "893401e9c8412ad4"),
         (KvGet("a"), "fe6cb2afd4d13da5"),
     ],
 )
-def test_keys_in_the_file_are_those_of_release_0_7(query: Query, digest: str) -> None:
+def test_keys_in_the_file_are_those_of_earlier_releases(query: Query, digest: str) -> None:
     assert module._key(FakeLink(), query, "t").hex().startswith(digest)
 
 

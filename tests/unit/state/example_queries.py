@@ -26,6 +26,7 @@ QUERIES: dict[type, q.Query] = {
         q.NodeCatalog("n1"),
         q.ListServices(),
         q.ServiceHealth("web"),
+        q.ListInstances(),
         q.ListChecks(),
         q.ListCoordinates(),
         q.ListSessions(),

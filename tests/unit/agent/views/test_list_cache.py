@@ -15,7 +15,9 @@ from tests.support.seeds import seeded_rng
 
 
 def check(output: str = "HTTP GET http://10.0.0.1/health: 200 OK") -> CheckInfo:
-    return CheckInfo("node-1", CheckDefinition("service:web", "web", "passing", "web", output), "web", ("v1",), 900, 900)
+    return CheckInfo(
+        "node-1", CheckDefinition("service:web", "web", "passing", "web", output), "web", ("v1",), 900, 900
+    )
 
 
 def node(meta: dict[str, str]) -> NodeInfo:

@@ -18,6 +18,7 @@ from coordd.messages.client import Body, Read, ReplyBody, Unsubscribe, Written
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import ListSessionLocks, WantedLock
+from coordd.messages.pages import NO_CHECKPOINT
 from coordd.messages.timeline import ListTimeline
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import RequestHarness
@@ -91,6 +92,10 @@ VARIANTS: tuple[q.Query, ...] = (
     q.ServiceHealth("hid0"),
     q.ServiceHealth("open", mesh=True),
     q.ServiceHealth("", address="10.0.0.9"),
+    q.ListInstances(),
+    q.ListInstances(node="open1"),
+    q.ListInstances(node="hid0"),
+    *(kind(since=NO_CHECKPOINT) for kind in (q.ListNodes, q.ListInstances, q.ListChecks)),
     q.ListChecks(),
     q.ListChecks(after=""),
     *(q.ListChecks(node=node) for node in ("open1", "hid0")),

@@ -28,6 +28,7 @@ _LISTS = {
     "checks": q.ListChecks(after=""),
     "nodes": q.ListNodes(after=""),
     "instances": q.ServiceHealth("web", after=""),
+    "all instances": q.ListInstances(after=""),
 }
 
 

@@ -63,6 +63,8 @@ def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
     for health in (
         q.ServiceHealth(name),
         q.ServiceHealth(""),
+        q.ListInstances(),
+        q.ListInstances(node=name),
         q.ServiceHealth("", address="10.0.0.9"),
         *([q.ServiceHealth("a", mesh=True)] if token.sees("", "a") else []),
     ):

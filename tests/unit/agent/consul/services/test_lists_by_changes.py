@@ -35,7 +35,9 @@ RESTRICTED = EVERYTHING + 'node "n3" { policy = "deny" }'
 
 def registration(node: int, port: int = 80, status: CheckStatus = "passing", service_id: str = "web") -> Register:
     service = ServiceDefinition(service_id, "web", (f"t{port % 2}",), port=port)
-    return Register(f"n{node}", "10.0.0.1", services=(service,), checks=(CheckDefinition(service_id, "c", status, service_id),))
+    return Register(
+        f"n{node}", "10.0.0.1", services=(service,), checks=(CheckDefinition(service_id, "c", status, service_id),)
+    )
 
 
 @pytest.fixture
@@ -46,13 +48,17 @@ async def api(acl_api: AclApi) -> AclApi:
 
 
 @pytest.mark.parametrize("page_rows", [3, 1000])
-async def test_responses_equal_those_of_a_new_agent(api: AclApi, monkeypatch: pytest.MonkeyPatch, page_rows: int) -> None:
+async def test_responses_equal_those_of_a_new_agent(
+    api: AclApi, monkeypatch: pytest.MonkeyPatch, page_rows: int
+) -> None:
     monkeypatch.setattr(pages, "MAX_ROWS", page_rows)
     rng, restricted = seeded_rng(), await token_with(api, RESTRICTED)
     targets = [f"{target}&token={token}" for target in TARGETS for token in (api.root, restricted)]
     for _ in range(5):
         for node in rng.sample(range(NODES + 5), rng.choice([1, 8])):
-            changed = registration(node, rng.choice([80, 81]), rng.choice(["passing", "critical"]), rng.choice(["web", "a"]))
+            changed = registration(
+                node, rng.choice([80, 81]), rng.choice(["passing", "critical"]), rng.choice(["web", "a"])
+            )
             await api.cluster.apply(rng.choice([changed, changed, Deregister(f"n{node}")]))
         new = AclApi(api.cluster)
         responses = await asyncio.gather(*map(api.get, targets))

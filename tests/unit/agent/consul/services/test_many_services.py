@@ -104,9 +104,7 @@ async def test_service_above_the_frame_limit_hides_no_other(consul: ConsulApi, t
         ("health/service/web", "t1 in Service.Tags"),
     ],
 )
-async def test_tags_and_metadata_of_a_filter_become_hints(
-    consul: ConsulApi, path: str, expression: str
-) -> None:
+async def test_tags_and_metadata_of_a_filter_become_hints(consul: ConsulApi, path: str, expression: str) -> None:
     for node in range(NODES):
         await register(consul, node, (ServiceDefinition("web", "web", (f"t{node}",)),))
     traffic = Traffic(consul)
@@ -114,9 +112,7 @@ async def test_tags_and_metadata_of_a_filter_become_hints(
 
 
 @for_each(("query", "count"), [("tag=nosuch", 0), ("tag=tag-S1-1", 1), ("node-meta=rack:r2", SERVICES_PER_NODE)])
-async def test_http_sd_reads_only_services_that_can_match(
-    consul: ConsulApi, query: str, count: int
-) -> None:
+async def test_http_sd_reads_only_services_that_can_match(consul: ConsulApi, query: str, count: int) -> None:
     await register_fleet(consul)
     traffic = Traffic(consul)
     assert len((await consul.get(f"{HTTP_SD}?{query}")).json) == count
@@ -125,9 +121,7 @@ async def test_http_sd_reads_only_services_that_can_match(
 
 @pytest.mark.parametrize("is_restricted", [False, True])
 @pytest.mark.parametrize("target", [f"{HTTP_SD}?", f"{WITH_PORT}&"])
-async def test_repeated_request_reads_no_instances(
-    acl_api: AclApi, target: str, is_restricted: bool
-) -> None:
+async def test_repeated_request_reads_no_instances(acl_api: AclApi, target: str, is_restricted: bool) -> None:
     await register_fleet(acl_api)
     target += f"token={await token_with(acl_api, RULES) if is_restricted else acl_api.root}"
     first = await acl_api.get(target)

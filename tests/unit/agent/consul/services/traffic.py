@@ -37,5 +37,3 @@ def _rows(value: object) -> int:
 async def token_with(api: AclApi, rules: str) -> str:
     policy = await api.create("/v1/acl/policy", Name="p", Rules=rules)
     return str((await api.create("/v1/acl/token", Policies=[{"ID": policy["ID"]}]))["SecretID"])
-
-
