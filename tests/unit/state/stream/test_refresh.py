@@ -103,7 +103,8 @@ async def test_merged_lists_equal_whole_reads_in_random_histories(
         state.term += rng.random() < 0.05
         if rng.random() < 0.01:
             state.restore_tables()
-            state.run(ClearRestore())
+            while state.run(ClearRestore()) == c.Done(state.index):
+                pass
         if rng.random() < 0.1:
             authorizers[rng.choice("ab")] = rng.choice(TOKENS)
         for query, token in rng.sample(list(product(LISTS + LOOKUPS, "ab")), 16):
