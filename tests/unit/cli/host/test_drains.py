@@ -13,7 +13,7 @@ from coordd.messages.drain import SetDrain, maintenance_id
 from coordd.messages.local import Leave, ListLocalChecks, ListLocalServices, PollChecks, SetMaintenance
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeCatalog, NodeInfo, ServiceHealth
 from coordd.messages.results import RestartProgress
-from coordd_cli.watching.changes import fingerprints, items_of
+from coordd_cli.watching.changes import fingerprints, updated_items
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -200,7 +200,7 @@ def test_drain_says_if_it_hides_a_whole_service_or_no_address(
 def test_drain_of_an_instance_is_no_change_for_watches_of_other_services(server: SmallCluster) -> None:
     def seen() -> list[dict[str, str]]:
         queries = ServiceHealth("mail"), ServiceHealth("web"), NodeCatalog("h2")
-        return [fingerprints(items_of(client.read(query).value)) for query in queries]
+        return [fingerprints(updated_items({}, client.read(query).value)) for query in queries]
 
     register(server)
     with Client([server.option[1]]) as client:
