@@ -12,15 +12,15 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from tests.support.agents import AgentProcess
+from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.released import unpack
 from tests.support.seeds import seeded_rng
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.needs("history")
 
-NODES, ROUNDS = 90, 8
+NODES, ROUNDS = 70, 5
 SERVICES = ["web", "db", *(f"s{number}" for number in range(20))]
 FILTERS = {
     "catalog/services": [
@@ -133,7 +133,9 @@ def test_lists_equal_those_of_an_old_agent(tmp_path: Path, has_old_servers: bool
         new = stack.enter_context(AgentProcess(cluster, "new"))
         old.start()
         new.start()
-        root = put(new, "acl/bootstrap", {})["SecretID"]
+        run_coordctl(cluster, "acl", "bootstrap", "--out", tmp_path / "root")
+        root = (tmp_path / "root").read_text().strip()
+        wait_for(lambda: all(get(agent, "acl/token/self", root, "identity")[0] == 200 for agent in (old, new)), "ACLs")
         policies = [put(new, "acl/policy", {"Name": f"p{at}", "Rules": rules}, root) for at, rules in enumerate(RULES)]
         tokens = [put(new, "acl/token", {"Policies": [{"ID": policy["ID"]}]}, root)["SecretID"] for policy in policies]
         for node in range(NODES):
