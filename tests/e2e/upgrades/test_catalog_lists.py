@@ -12,6 +12,8 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
+from coordd.messages.command import Register, ServiceDefinition
+from tests.e2e.datacenters.support import get_remote, join, wait_for_remote
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.released import unpack
@@ -151,3 +153,32 @@ def test_lists_equal_those_of_an_old_agent(tmp_path: Path, has_old_servers: bool
                 change(rng, new, root)
             policy = rng.choice(policies)
             put(new, f"acl/policy/{policy['ID']}", {"Name": policy["Name"], "Rules": rng.choice(RULES)}, root)
+
+
+@pytest.mark.parametrize("old_datacenter", ["dc1", "dc2", ""])
+def test_instances_of_many_services_come_from_another_datacenter(tmp_path: Path, old_datacenter: str) -> None:
+    for name in ("dc1", "dc2", "old"):
+        (tmp_path / name).mkdir()
+    source = unpack(tmp_path / "old")
+    with ServerCluster(tmp_path / "dc1", 1) as dc1, ServerCluster(tmp_path / "dc2", 1) as dc2:
+        dc2.name = "dc2"
+        dc2.configure()
+        for name, cluster in (("dc1", dc1), ("dc2", dc2)):
+            cluster.servers[0].environment = {"PYTHONPATH": source} if name == old_datacenter else {}
+            cluster.bootstrap(wait_for_level=name != old_datacenter)
+        join(dc1, dc2, tmp_path / "invitation")
+        with dc1.client() as here, dc2.client() as remote:
+            services = tuple(ServiceDefinition(name, name, (name,), port=80) for name in SERVICES)
+            remote.write(Register("n1", "10.0.0.1", services=services))
+            remote.kv_put("a", "1")
+            wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
+        with AgentProcess(dc1, "h1") as agent:
+            agent.start()
+            for target, count in (
+                ("coordd/http_sd?", len(SERVICES)),
+                ("coordd/http_sd?tag=db", 1),
+                ("catalog/services?filter=ServicePort==80", len(SERVICES)),
+            ):
+                status, _, body = get(agent, f"{target}&dc=dc2", "", "identity")
+                assert status == 200, body
+                assert len(msgspec.json.decode(body)) == count

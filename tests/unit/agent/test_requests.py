@@ -12,6 +12,7 @@ from coordd.messages.client import Consistency, Ok, Read, ReadResult, Request, W
 from coordd.messages.command import AclBootstrap, KvPut, ServiceDefinition
 from coordd.messages.local import DeregisterService, ListLocalServices, RegisterService, SetMaintenance
 from coordd.messages.lock import AcquireLocks, ListSessionLocks, ReleaseLocks, WantedLock
+from coordd.messages.pages import NO_CHECKPOINT
 from coordd.messages.query import KvGet, ListNodes
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access.authorizers import Authorizers
@@ -218,7 +219,7 @@ async def test_reads_of_woken_waiters_have_limited_concurrency(
     woken = [shared.join(Read(KvGet(f"{n}")), "", 5, woken=True).future() for n in range(5)]
     await eventually(lambda: reads(cluster) == 2)
     other = shared.join(Read(ListNodes()), "", 5).future()
-    await eventually(lambda: cluster.proxy.bodies[-1] == Read(ListNodes(after="")))
+    await eventually(lambda: cluster.proxy.bodies[-1] == Read(ListNodes(after="", since=NO_CHECKPOINT)))
     assert reads(cluster) == 3
     cluster.proxy.resume()
     await asyncio.gather(other, *woken)
