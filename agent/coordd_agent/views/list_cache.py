@@ -22,6 +22,8 @@ IDLE_S = 600.0
 
 _ENTRY_BYTES, _ITEM_BYTES, _PIECE_BYTES = 768, 400, 64
 _TYPICAL_ITEM_BYTES = 2048
+_MAX_DIFFERENCES, _LOOKAHEAD = 256, 64
+"""Beyond these, the rest of a list counts as one difference. Its unchanged items are then found by their ids."""
 _OVERHEADS = {b'","': 52, b'":"': 64, b"],[": 320}
 """The memory of decoded values beyond their text, by their marks in JSON: strings, entries of maps, and structs.
 JSON inside a string, as in a check's output, has escaped quotation marks, so it rarely counts."""
@@ -39,14 +41,24 @@ def memory_of(items: Sequence[object]) -> int:
     return size
 
 
-def _common_ends(old: Sequence[object], new: Sequence[object]) -> tuple[int, int]:
-    """Return how many objects two lists share at their start, and how many of the others at their end."""
-    shorter = min(len(old), len(new))
+def _differences(old: Sequence[object], new: Sequence[object]) -> list[tuple[slice, slice]]:
+    """Return ranges of `old`, and the ranges of `new` that replace them. Between these, both have the same objects."""
+    differences, at_old, at_new = list[tuple[slice, slice]](), 0, 0
     if old is new:
-        return shorter, 0
-    head = next(compress(count(), map(is_not, old, new, strict=False)), shorter)
-    tail = next(compress(count(), map(is_not, reversed(old), reversed(new), strict=False)), shorter)
-    return head, min(tail, shorter - head)
+        return differences
+    while len(differences) < _MAX_DIFFERENCES:
+        rest_old, rest_new = range(at_old, len(old)), range(at_new, len(new))
+        differs = map(is_not, map(old.__getitem__, rest_old), map(new.__getitem__, rest_new), strict=False)
+        same = next(compress(count(), differs), min(len(rest_old), len(rest_new)))
+        at_old, at_new = at_old + same, at_new + same
+        ahead = dict(zip(map(id, old[at_old : at_old + _LOOKAHEAD]), count(at_old), strict=False))
+        end_new = next((at for at in range(at_new, len(new))[:_LOOKAHEAD] if id(new[at]) in ahead), None)
+        if end_new is None:
+            break
+        end_old = ahead[id(new[end_new])]
+        differences.append((slice(at_old, end_old), slice(at_new, end_new)))
+        at_old, at_new = end_old, end_new
+    return [*differences, (slice(at_old, len(old)), slice(at_new, len(new)))]
 
 
 class Entry(NamedTuple):
@@ -85,11 +97,11 @@ class ListCache:
         loop = asyncio.get_running_loop()
         old = self._remove(key)
         before = old.items if old else ()
-        head, tail = _common_ends(before, items)
+        differences = _differences(before, items)
         size = _ENTRY_BYTES + 2 * decoded_size(key) + 8 * len(items) + value_bytes
-        added = size + self._hold(items[head : len(items) - tail])
-        self._release(before[head : len(before) - tail])
-        if added > self._max_bytes:
+        held = self._hold([item for _, added in differences for item in items[added]])
+        self._release([item for removed, _ in differences for item in before[removed]])
+        if size + held > self._max_bytes:
             self._release(items)
             return
         entry = self._entries[key] = Entry(token, items, value, size, loop.time() + IDLE_S)
@@ -113,12 +125,14 @@ class ListCache:
         last call with this key lacked. Its result must depend only on them and on the key."""
         old = self.get(key)
         before, pieces = (old.items, old.value) if old else ((), [])
-        head, tail = _common_ends(before, items)
-        between, replaced = items[head : len(items) - tail], slice(head, len(before) - tail)
-        known = dict(zip(map(id, before[replaced]), pieces[replaced], strict=True))
-        if new := [item for item in between if id(item) not in known]:
+        differences, known = _differences(before, items), dict[int, bytes]()
+        for removed, _ in differences:
+            known.update(zip(map(id, before[removed]), pieces[removed], strict=True))
+        if new := [item for _, added in differences for item in items[added] if id(item) not in known]:
             known.update(zip(map(id, new), await encode(new), strict=True))
-        encoded = [*pieces[:head], *map(known.__getitem__, map(id, between)), *pieces[replaced.stop :]]
+        encoded = list(pieces)
+        for removed, added in reversed(differences):
+            encoded[removed] = map(known.__getitem__, map(id, items[added]))
         self.put(key, token, items, encoded, sum(map(len, encoded)) + _PIECE_BYTES * len(encoded))
         return encoded
 

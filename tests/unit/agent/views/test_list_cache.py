@@ -89,11 +89,15 @@ async def test_size_and_bytes_follow_random_changes() -> None:
         assert cache.size == own + memory_of(list(held.values()))
 
 
-async def test_reordered_items_are_not_encoded_again() -> None:
-    cache, items, encoder = ListCache(), checks(10), Encoder()
+@pytest.mark.parametrize("step", [-1, 2, 7, 100])
+async def test_reordered_or_remaining_items_are_not_encoded_again(step: int) -> None:
+    cache, items, encoder = ListCache(), checks(600), Encoder()
     encoded = await cache.encoded("a", "", items, encoder)
-    assert await cache.encoded("a", "", items[::-1], encoder) == encoded[::-1]
-    assert encoder.count == 10
+    assert await cache.encoded("a", "", items[::step], encoder) == encoded[::step]
+    assert encoder.count == 600
+    assert await cache.encoded("a", "", items, encoder) == encoded
+    cache.pop("a")
+    assert cache.size == 0
 
 
 async def test_concurrent_and_cancelled_calls_leave_a_consistent_entry() -> None:
