@@ -188,7 +188,8 @@ async def test_later_page_of_another_scope_or_an_older_state_drops_the_checkpoin
 
 def test_checkpoint_of_another_history_gets_the_whole_list(state: StateHarness) -> None:
     whole = state.get(Checks, ListChecks(since=NO_CHECKPOINT))
-    assert (since := checkpoint_of(whole)) is not None
+    since = checkpoint_of(whole)
+    assert since is not None
     assert state.value(ListChecks(since=since)) == Checks((), refresh=Refresh(since, ()))
     for other in (replace(since, history=since.history + 1), replace(since, index=state.index + 1)):
         assert state.value(ListChecks(since=other)) == whole
