@@ -4,6 +4,7 @@ import random
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice, product
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,17 @@ from coordd.messages.client import ReadResult
 from coordd.messages.codec import encode_value
 from coordd.messages.pages import NO_CHECKPOINT, CatalogList, checkpoint_of, refresh_of
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from coordd.messages.query import Checks, Health, ListChecks, ListInstances, ListNodes, Query, Refresh, ServiceHealth
+from coordd.messages.query import (
+    Checks,
+    Health,
+    KvList,
+    ListChecks,
+    ListInstances,
+    ListNodes,
+    Query,
+    Refresh,
+    ServiceHealth,
+)
 from coordd.state import pages
 from coordd.state.machine import Machine
 from coordd.state.stream import changelog, refresh
@@ -184,6 +195,30 @@ async def test_later_page_of_another_scope_or_an_older_state_drops_the_checkpoin
     assert changed_nodes(reader, state, ListChecks(), SOME) is None
     assert changed_nodes(reader, state, ListChecks(), SOME) == ()
     lagging.close()
+
+
+@pytest.mark.parametrize("after", ["", "n1"])
+def test_snapshot_with_a_copy_of_the_changelog_answers_like_the_state(tmp_path: Path, after: str) -> None:
+    state = StateHarness(str(tmp_path / "state"), level=levels.SUPPORTED)
+    state.done(registration("n1", "web"))
+    query = ListChecks(after=after, since=state.machine.feeds.checkpoint(state.index, ""))
+    state.done(registration("n2", "web"))
+    state.machine.commit()
+    snapshot = state.machine.snapshot(str(tmp_path / "state"))
+    assert snapshot is not None
+    snapshot.feeds.use_changelog(state.machine.feeds.copy_changelog(query))
+    expected = state.get(Checks, query)
+    assert ([info.node for info in expected.checks], checkpoint_of(expected) is None) == (
+        ["n1", "n2"] if after else ["n2"],
+        False,
+    )
+    state.done(registration("n3", "web"))
+    assert snapshot.query(query, ALLOW_ALL).value == expected
+    snapshot.close()
+
+
+def test_since_of_a_list_of_keys_is_no_checkpoint() -> None:
+    assert not refresh.is_requested(KvList("", since=1))
 
 
 def test_checkpoint_of_another_history_gets_the_whole_list(state: StateHarness) -> None:
