@@ -177,7 +177,7 @@ async def test_whole_list_replaces_a_refused_checkpoint(
     nodes = []
     for command in (*HIDDEN_CHANGES[:2], HIDDEN_CHANGES[5], c.KvPut("a", b"")):
         run(server, command)
-        ask(server, "reader", ListChecks())
+        ask(server, "reader", ListChecks(after=""))
         read(reader, server, ListChecks())
         nodes.append(reader.changed_nodes)
     assert nodes == [None, (), None, ()]
