@@ -1,5 +1,6 @@
 """The minimum version of SQLite, and the memory and disk space that a VACUUM needs."""
 
+import re
 import sqlite3
 from pathlib import Path
 
@@ -69,3 +70,8 @@ def test_vacuum_is_incremental_after_one_full_pass(tmp_path: Path) -> None:
         assert len(unused) < 9
     assert 400_000 < unused[0] - unused[1] <= 500_000
     connection.close()
+
+
+def test_no_statement_uses_the_json_operators_of_sqlite_3_38() -> None:
+    sources = Path(vacuum.__file__).parents[1].rglob("*.py")
+    assert not [path.name for path in sources if re.search(r"->>|\w -> ('\$|\d+[,)])", path.read_text())]
