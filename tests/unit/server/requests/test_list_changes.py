@@ -14,8 +14,9 @@ from coordd.messages import command as c
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.pages import NO_CHECKPOINT, checkpoint_of
 from coordd.messages.query import ListChecks, ListInstances, ListNodes, Query, ServiceHealth
+from coordd.messages.server_health import SetServerStatus
 from coordd.state import pages
-from coordd.state.stream import refresh
+from coordd.state.stream import changelog, refresh
 from tests.support.server.builders import expect, write
 from tests.support.server.harness import RequestHarness
 from tests.support.state.lists import LISTS, RULES, Reader, random_commands, registration
@@ -160,6 +161,30 @@ async def test_index_follows_visible_changes_only(reader: Reader, server: Reques
     changed = run(server, registration("n1", "web", "critical"))
     run(server, c.KvPut("b", b""))
     assert [read(reader, server, query).index for _ in range(2)] == [changed, changed]
+
+
+@pytest.mark.parametrize("kind", [ServiceHealth, ListChecks])
+async def test_evicted_changes_do_not_reveal_a_hidden_service(
+    reader: Reader, server: RequestHarness, monkeypatch: pytest.MonkeyPatch, kind: type[ServiceHealth | ListChecks]
+) -> None:
+    def replies(service: str) -> list[ReadResult]:
+        read(reader, server, kind(service=service))
+        return reader.pages
+
+    assert replies("hid") == replies("hid-unused")
+    monkeypatch.setattr(changelog, "MAX_ENTRIES", 0)
+    run(server, registration("n1", "hid", "critical"))
+    assert replies("hid") == replies("hid-unused")
+
+
+async def test_index_covers_the_statuses_of_servers(reader: Reader, server: RequestHarness) -> None:
+    before = read(reader, server, ListChecks(servers=True))
+    (member,) = server.node.machine.configuration.members  # type: ignore[union-attr]
+    server.clients.writes.propose(SetServerStatus(member.id, "critical"), server.now)
+    server.run()
+    after = read(reader, server, ListChecks(servers=True))
+    assert after.value != before.value
+    assert after.index > before.index
 
 
 async def test_index_rises_if_permissions_have_changed_and_changed_back(reader: Reader, server: RequestHarness) -> None:
