@@ -18,6 +18,7 @@ import sysconfig
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 _YOUNG_OBJECTS = 10_000
 """Net allocations that start a collection between two steps."""
@@ -55,6 +56,16 @@ def thread_time_without_gc() -> float:
         paused, now = _pauses.seconds, time.thread_time()
         if paused == _pauses.seconds:  # otherwise a collection ran between the two readings
             return now - paused
+
+
+def find_malloc_trim() -> Callable[[], object] | None:
+    """Return a function that gives freed memory back to the operating system, or None without glibc."""
+    try:
+        import ctypes  # missing from a Python that was built without libffi
+
+        return partial(ctypes.CDLL(None).malloc_trim, ctypes.c_size_t(0))
+    except ImportError, AttributeError:
+        return None
 
 
 class GarbageCollector:
