@@ -17,8 +17,8 @@ import msgspec
 from coordd.messages.value_count import decoded_size
 
 MAX_BYTES = 160 << 20
-IDLE_S = 600.0
-"""By default, Prometheus asks once a minute."""
+IDLE_S = 900.0
+"""A list outlasts the longest blocking query, which waits ten minutes plus jitter."""
 
 _ENTRY_BYTES, _ITEM_BYTES, _PIECE_BYTES = 768, 400, 64
 _TYPICAL_ITEM_BYTES = 2048
