@@ -161,6 +161,7 @@ class Metrics:
             "http_connections": sum(map(len, self.http_servers)),
             "waiting_reads": self.requests.waiting,
             "subscriptions": len(self.subscriptions),
+            "list_bytes": self.requests.lists.size,
             "key_feeds": len(self.replicas.feeds),
             "key_replica_bytes": self.replicas.size,
             "key_replica_reads": self.replicas.hits,

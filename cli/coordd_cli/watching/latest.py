@@ -8,8 +8,8 @@ The contract:
 - There are at most `max_subscriptions` subscriptions. The remaining queries are polled, and so are
   those whose subscription is refused for a limit, or for spanning Raft groups. That is reported once.
 - Rows that the token may no longer read do not count as deleted, because a load balancer would lose
-  its servers. The last result is kept until access is restored. So a filtered view that lacks
-  something waits for one read of the token's rules (`visibility.py`).
+  its servers. They are kept until access is restored, while the other rows keep changing. A prefix is
+  kept whole. So a filtered view that lacks something waits for one read of the token's rules (`visibility.py`).
 - Results that are older than `WARN_S`, or are that late, are reported once.
 """
 
@@ -91,7 +91,7 @@ class Result:
     is_hidden: bool = False
     """Whether the value is empty because the token may read nothing that the query covers."""
     is_outdated: bool = False
-    """Whether the value is kept from before the token lost a permission."""
+    """Whether the value has rows from before the token lost a permission."""
 
 
 class _Arrival(NamedTuple):
@@ -436,8 +436,11 @@ class Latest:
             self._rules_due[feed] = now
             return
         verdicts = {query: self._classify(rules, query, values[query]) for query in doubtful if rules}
+        for query, verdict in verdicts.items():
+            if rules and verdict == "lost" and (before := self._last_valid(query)) is not None:
+                values[query] = visibility.with_lost_rows(rules.authorizer, local_part(query), before, values[query])
         accepts_loss = any(
-            verdicts[query] == "valid" and values[query] != self._last_valid(query) for query in doubtful
+            verdicts[query] in ("valid", "lost") and values[query] != self._last_valid(query) for query in doubtful
         )
         if rules and accepts_loss and rules.index > reply.index and feed.opened_under != rules.value:
             # The view may stem from stricter rules, which have been replaced since.
@@ -470,9 +473,11 @@ class Latest:
             self.version += query not in self.errors
             self.errors[query] = verdict
         elif verdict == "lost" and before is not None:
-            self.results[query] = replace(before, origin=result.origin, is_outdated=True)
+            is_changed = result.value != before.value
+            self.results[query] = replace(result if is_changed else before, origin=result.origin, is_outdated=True)
+            self.version += is_changed
             text = (
-                f"the token may no longer read all of this {self._about_token}: keeping the last result "
+                f"the token may no longer read all of this {self._about_token}: keeping the last known data "
                 "until access is restored, or this command is restarted"
             )
             if Note(text) not in self._actions[-1:]:  # one change of the rules may affect many queries

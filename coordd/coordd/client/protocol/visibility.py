@@ -4,17 +4,23 @@ A filtered result looks the same in both cases, so the token's rules decide: a r
 deleted if the rules still allow reading it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from operator import attrgetter, itemgetter
 from typing import Literal
+
+from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError
 from coordd.messages import query as q
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.pages import ORDERS
 from coordd.messages.query import QueryResult
 
 RECHECK_RULES_S = 5.0
 """How often the rules are read while they hide a result. A grant need not change that result."""
+_INDEPENDENT_ROWS = ORDERS | {q.ServiceNames: ("services", itemgetter(0)), q.Locks: ("locks", attrgetter("name"))}
+"""The lists in which old and new rows may be mixed, unlike keys."""
 
 
 def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
@@ -101,8 +107,22 @@ def classify(
         authorizer.require("key", query.key, "read")
     if is_hidden(authorizer, query, result):
         return "hidden" if before is None else "lost"
-    is_readable = all(authorizer.allows(resource, name, "read") for resource, name in _gone(before, result))
-    return "valid" if is_readable else "lost"
+    return "valid" if _may_read(authorizer, _gone(before, result)) else "lost"
+
+
+def with_lost_rows(authorizer: Authorizer, query: object, before: QueryResult, result: QueryResult) -> QueryResult:
+    """Return what replaces a `lost` result: its rows, and the earlier ones that the token may no longer read."""
+    if type(result) not in _INDEPENDENT_ROWS or is_hidden(authorizer, query, result):
+        return before
+    field, position = _INDEPENDENT_ROWS[type(result)]
+    present = set(map(position, rows := getattr(result, field)))
+    gone = (row for row in getattr(before, field) if position(row) not in present)
+    lost = (row for row in gone if not _may_read(authorizer, _subjects(replace(result, **{field: (row,)}))))
+    return replace(result, **{field: tuple(sorted((*rows, *lost), key=position))})
+
+
+def _may_read(authorizer: Authorizer, subjects: Iterable[tuple[str, str]]) -> bool:
+    return all(authorizer.allows(resource, name, "read") for resource, name in subjects)
 
 
 def describe(query: object) -> str:

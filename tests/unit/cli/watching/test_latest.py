@@ -59,6 +59,36 @@ def test_result_is_kept_while_the_token_lacks_permissions(driver: Driver, before
     assert driver.outputs == ["a;b;", "a;"]
 
 
+@pytest.mark.parametrize("template", [WEB, "{{range nodes}}{{.Node}};{{end}}"])
+def test_readable_rows_keep_changing_beside_lost_ones(driver: Driver, template: str) -> None:
+    """A policy that was too wide is reverted, so access will never be restored."""
+    driver.allow(rules("a", "b"))
+    register(driver, "a1", "web")
+    register(driver, "b1", "web")
+    driver.start(template)
+    driver.allow(rules("a"))
+    driver.advance(6)
+    register(driver, "a2", "web")
+    driver.advance(6)
+    driver.write(c.Deregister("a1"))
+    driver.advance(6)
+    assert driver.outputs == ["a1;b1;", "a1;a2;b1;", "a2;b1;"]
+    assert [LOST in note for note in driver.notes] == [True]
+
+
+def test_view_from_stricter_rules_drops_no_row_beside_lost_ones(driver: Driver) -> None:
+    driver.allow(rules("a", "b"))
+    register(driver, "a", "web")
+    register(driver, "b", "web")
+    driver.start(WEB)
+    driver.allow(rules())
+    driver.deliver_views()
+    driver.allow(rules("a"))
+    driver.answer_reads()
+    driver.advance(12)
+    assert driver.outputs == ["a;b;"]
+
+
 def test_view_from_stricter_rules_is_not_judged_by_the_restored_ones(driver: Driver) -> None:
     driver.allow(rules("a"))
     register(driver, "a", "web")
