@@ -25,6 +25,8 @@ def _commands() -> list[str]:
 def programs(directory: Path, revision: str = "") -> Iterator[Path]:
     """Yield a file system layer with the programs of this checkout or of a commit, which all hosts share."""
     lines = "\n".join(_commands()[:LINES_FOR_ALL])
+    if revision:  # the application that runs through an upgrade uses etcd's API
+        lines = lines.replace("pip install .", "pip install '.[etcd,jwt]'")
     with layer(directory) as below:
         (clone := below / "srv" / "clone").mkdir(parents=True)
         if revision:
