@@ -4,9 +4,9 @@ A filtered result looks the same in both cases, so the token's rules decide: a r
 deleted if the rules still allow reading it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter, itemgetter
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
@@ -19,7 +19,11 @@ from coordd.messages.query import QueryResult
 
 RECHECK_RULES_S = 5.0
 """How often the rules are read while they hide a result. A grant need not change that result."""
-_INDEPENDENT_ROWS = ORDERS | {q.ServiceNames: ("services", itemgetter(0)), q.Locks: ("locks", attrgetter("name"))}
+_INDEPENDENT_ROWS: dict[type, tuple[str, Callable[[Any], Any]]] = {
+    **ORDERS,
+    q.ServiceNames: ("services", itemgetter(0)),
+    q.Locks: ("locks", attrgetter("name")),
+}
 """The lists in which old and new rows may be mixed, unlike keys."""
 
 
@@ -112,13 +116,33 @@ def classify(
 
 def with_lost_rows(authorizer: Authorizer, query: object, before: QueryResult, result: QueryResult) -> QueryResult:
     """Return what replaces a `lost` result: its rows, and the earlier ones that the token may no longer read."""
-    if type(result) not in _INDEPENDENT_ROWS or is_hidden(authorizer, query, result):
+    if is_hidden(authorizer, query, result):
+        return before
+    if isinstance(before, q.Catalog) and isinstance(result, q.Catalog):
+        pairs = zip(before.entries, result.entries, strict=False)  # a deleted node has no entry
+        return replace(result, entries=tuple(_with_lost_services(authorizer, old, new) for old, new in pairs))
+    if type(result) not in _INDEPENDENT_ROWS:
         return before
     field, position = _INDEPENDENT_ROWS[type(result)]
-    present = set(map(position, rows := getattr(result, field)))
-    gone = (row for row in getattr(before, field) if position(row) not in present)
-    lost = (row for row in gone if not _may_read(authorizer, _subjects(replace(result, **{field: (row,)}))))
-    return replace(result, **{field: tuple(sorted((*rows, *lost), key=position))})
+
+    def is_lost(row: object) -> bool:
+        return not _may_read(authorizer, _subjects(replace(result, **{field: (row,)})))
+
+    return replace(result, **{field: _merged(getattr(before, field), getattr(result, field), position, is_lost)})
+
+
+def _with_lost_services(authorizer: Authorizer, old: q.CatalogEntry, new: q.CatalogEntry) -> q.CatalogEntry:
+    lost = {info.service.name for info in old.services if not authorizer.allows("service", info.service.name, "read")}
+    services = _merged(old.services, new.services, attrgetter("service.id"), lambda info: info.service.name in lost)
+    checks = _merged(old.checks, new.checks, attrgetter("check.id"), lambda info: info.service_name in lost)
+    return replace(new, services=services, checks=checks)
+
+
+def _merged[T](
+    old: Iterable[T], new: tuple[T, ...], position: Callable[[T], Any], is_lost: Callable[[T], bool]
+) -> tuple[T, ...]:
+    present = set(map(position, new))
+    return tuple(sorted((*new, *(row for row in old if position(row) not in present and is_lost(row))), key=position))
 
 
 def _may_read(authorizer: Authorizer, subjects: Iterable[tuple[str, str]]) -> bool:

@@ -10,8 +10,9 @@ from coordd.client.protocol.visibility import classify
 from coordd.errors import BusyError, ConflictError, DeniedError, NoLeaderError, NoPathError, TimedOutError
 from coordd.messages import command as c
 from coordd.messages import query as q
-from coordd.messages.client import Consistency
+from coordd.messages.client import Consistency, ReadResult
 from coordd_cli.watching.remote import RemoteQuery
+from coordd_cli.watching.topology import ServerInstances
 from tests.unit.cli.watching.driver import Driver
 
 WEB = '{{range service "web"}}{{.Node}};{{end}}'
@@ -73,6 +74,24 @@ def test_readable_rows_keep_changing_beside_lost_ones(driver: Driver, template: 
     driver.write(c.Deregister("a1"))
     driver.advance(6)
     assert driver.outputs == ["a1;b1;", "a1;a2;b1;", "a2;b1;"]
+    assert [LOST in note for note in driver.notes] == [True]
+
+
+def test_node_keeps_changing_beside_its_lost_services(driver: Driver) -> None:
+    driver.allow(json.dumps({"node": {"a": "read"}, "service_prefix": {"": "read"}}))
+    register(driver, "a", "db", "web")
+    driver.write(c.Register("a", "10.0.0.1", checks=(c.CheckDefinition("alive", "alive", service_id="db"),)))
+    driver.intercept = lambda query, reply: ReadResult(1, q.Health(())) if query == ServerInstances() else reply
+    driver.start('{{with node "a"}}{{range .Services}}{{.ID}}:{{.Port}};{{end}}{{end}}')
+    before = driver.latest.results[q.NodeCatalog("a")].value
+    driver.allow(rules("a"))
+    driver.advance(6)
+    assert driver.latest.results[q.NodeCatalog("a")].value == before
+    register(driver, "a", "web", port=81)
+    driver.advance(6)
+    driver.write(c.Deregister("a"))
+    driver.advance(6)
+    assert driver.outputs == ["db:80;web:80;", "db:80;web:81;", ""]
     assert [LOST in note for note in driver.notes] == [True]
 
 
