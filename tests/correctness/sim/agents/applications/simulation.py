@@ -251,9 +251,12 @@ class _Simulation:
             await asyncio.sleep(_STEADY_S / 2)
 
     async def _hide_backend(self) -> None:
-        """Check that a template keeps a backend that its token may no longer read."""
+        """Check that a template keeps a backend that its token may no longer read, and follows the others."""
         self._outcome.counts["lost permissions"] += 1
-        async with self._workload.hiding_a_backend(quiet_s=_GRANT_S + 0.5) as node:
+        node = workload.LOST_NODE
+        for template in self._templates:
+            template.backends.lost_name = node
+        async with self._workload.hiding_a_backend(quiet_s=_GRANT_S + 0.5):
             self._cluster.record("user", f"the token may not read {node}")
             for template in self._templates:
                 template.backends.excuse(HEALTHY_S)
@@ -261,6 +264,8 @@ class _Simulation:
             for template in self._templates:
                 if f"backend {node} " not in template.content:
                     self._fail(template, f"has dropped the backend {node}, which its token may no longer read")
+                if template.backends.readable_rows(template.content) != template.backends.view.value:
+                    self._fail(template, "has stopped following the backends that its token may still read")
                 template.backends.excuse(_GRANT_S - HEALTHY_S)  # the deadline adds HEALTHY_S
 
     # --- the checks ---------------------------------------------------------------------------------------------------

@@ -155,6 +155,8 @@ class _Section(ProcessReader):
     delay_s = max(_COMMAND_S)
     held_up_until = 0.0
     """The last time at which a command hung. `Template.check` requires the warning for that."""
+    lost_name = ""
+    """The name of a row that the token may no longer read. The file keeps it beside newer rows."""
 
     @property
     def true_age_s(self) -> float:
@@ -165,8 +167,15 @@ class _Section(ProcessReader):
         self._excused_until = time.monotonic() + seconds
 
     def observe_file(self, content: str) -> None:
+        rows = self._rows(content)
+        self._observe(self.readable_rows(content) if self.view.current_until(rows) is None else rows)
+
+    def readable_rows(self, content: str) -> frozenset[tuple[str, ...]]:
+        return frozenset(row for row in self._rows(content) if row[0] != self.lost_name)
+
+    def _rows(self, content: str) -> frozenset[tuple[str, ...]]:
         lines = (line.split() for line in content.splitlines())
-        self._observe(frozenset(tuple(words[1:]) for words in lines if words[:1] == [self.word]))
+        return frozenset(tuple(words[1:]) for words in lines if words[:1] == [self.word])
 
     async def _read(self) -> None:
         raise NotImplementedError("`Template.run` runs the process")

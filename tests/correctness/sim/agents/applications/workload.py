@@ -45,6 +45,7 @@ def _keys(name: str, query: Query) -> Subject:
     return Subject(name, query, lambda result: frozenset((pair.key, pair.value.decode()) for pair in result.pairs))
 
 
+LOST_NODE = _VISIBLE_NODES[1]
 PROXY_KEYS = _keys("the proxy's keys", KvList("lb/"))
 USER = _keys("the user", KvGet("lb/user"))
 ALLOWED = _keys("the allow list", KvList("lb/allow"))
@@ -87,8 +88,8 @@ class Workload:
             await asyncio.sleep(seconds)
 
     @contextlib.asynccontextmanager
-    async def hiding_a_backend(self, quiet_s: float) -> AsyncIterator[str]:
-        """Take the token's permission for one backend's node, and yield its name. The backend may be
+    async def hiding_a_backend(self, quiet_s: float) -> AsyncIterator[None]:
+        """Take the token's permission for `LOST_NODE`, and change the other backend. The lost one may be
         removed just before the permission returns, so that the grant changes no result. The lists
         then stay unchanged for `quiet_s`."""
         rng, (visible, hidden) = self._rng.branch("hiding"), _VISIBLE_NODES
@@ -97,7 +98,7 @@ class Workload:
             await asyncio.sleep(1.0)
             await self._cluster.put_token(PROXY, _RULES | {"node_prefix": {visible: "read"}})
             await self._write(rng.choice([self._backend(visible), Deregister(visible, service_id="web")]))
-            yield hidden
+            yield
             if rng.happens(0.5):
                 await self._write(Deregister(hidden, service_id="web"))
             await self._cluster.put_token(PROXY, _RULES)
