@@ -84,7 +84,7 @@ def _edited(function: FunctionType, edit: Edit) -> CodeType:
     assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef)
     definition.decorator_list = []
     names: dict[str, object] = {}
-    exec(compile(tree, edit.where, "exec"), function.__globals__, names)
+    exec(compile(tree, f"<{edit.where}>", "exec"), function.__globals__, names)  # coverage skips such a name
     code = names[definition.name].__code__
     assert isinstance(code, CodeType)
     assert not code.co_freevars
