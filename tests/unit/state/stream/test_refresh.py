@@ -217,7 +217,7 @@ def test_snapshot_with_a_copy_of_the_changelog_answers_like_the_state(tmp_path: 
     snapshot.close()
 
 
-def test_since_of_a_list_of_keys_is_no_checkpoint() -> None:
+def test_since_of_a_list_of_keys_is_not_a_checkpoint() -> None:
     assert not refresh.is_requested(KvList("", since=1))
 
 
