@@ -79,7 +79,7 @@ class SentTags:
                 self._set_pending(key)
 
     def carry_over(self, service: ServiceDefinition, *, is_unmodified: bool) -> None:
-        """Compare the records with a service of the former node. A rename creates each service anew too, so
+        """Compare the records with a service of the former node. A rename also creates each service again, so
         `renew_restored` would mistake an override with earlier tags for a restore."""
         if (sent := self._sent.get(service.id)) is None or service.tags not in sent.earlier:
             return
