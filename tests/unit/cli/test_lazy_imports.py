@@ -50,7 +50,9 @@ def run(mode: str, arguments: list[str], environment: dict[str, str]) -> tuple[o
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     *errors, report = done.stderr.splitlines()
     imports, modules = report.split()
-    return (done.returncode, re.sub(r"(?:\w*\d\w*|\s)+", " ", "\n".join((done.stdout, *errors)))), imports, int(modules)
+    # The values of `info` are the server's current figures and flags, so only its names are compared.
+    output = re.sub(r"(?m)(?<=\S) .*$", "", done.stdout) if arguments[-1] == "info" else done.stdout
+    return (done.returncode, re.sub(r"(?:\S*\d\S*|\s)+", " ", "\n".join((output, *errors)))), imports, int(modules)
 
 
 def test_each_brief_command_has_a_case() -> None:
