@@ -1,8 +1,6 @@
 """SERVICE=shop UPSTREAM=stock PORT=8000 gunicorn web_app:app -w 3 -k uvicorn_worker.UvicornWorker"""
 
-import asyncio
 import os
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -10,7 +8,7 @@ import httpx
 from fastapi import FastAPI, Request
 from pydantic import BaseModel
 
-from coordd.client import AsyncKvCache, AsyncLock, AsyncService, connect_async, run_every
+from coordd.client import AsyncJobRun, AsyncKvCache, AsyncPeriodicJob, AsyncService, connect_async, nested
 from coordd.client.httpx import AsyncTransport
 
 NAME, UPSTREAM, PORT = os.environ["SERVICE"], os.environ["UPSTREAM"], int(os.environ["PORT"])
@@ -22,19 +20,17 @@ class Settings(BaseModel):
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
-    async def report(lock: AsyncLock) -> None:
-        await client.kv_put(f"{NAME}/last-report", time.ctime(), fence=lock.fence)
+    async def report(run: AsyncJobRun) -> None:
+        await client.kv_put(f"{NAME}/last-report", run.scheduled_at.isoformat(), fence=run.fence)
 
     async with (
         connect_async() as client,
-        AsyncKvCache(client, f"{NAME}/settings/", parse=Settings.model_validate) as settings,
-        httpx.AsyncClient(transport=AsyncTransport(client)) as http,
-        AsyncService(client, NAME, port=PORT, http="/", wait_for_agent=False),
+        AsyncKvCache(client, f"{NAME}/settings/", parse=nested(Settings.model_validate), wait=10) as settings,
+        httpx.AsyncClient(mounts={"all://*.coord": AsyncTransport(client)}) as http,
+        AsyncPeriodicJob(client, f"{NAME}/report", 60, report),
+        AsyncService(client, NAME, port=PORT, http="/health", wait_for_agent=False),
     ):
-        job = asyncio.create_task(run_every(client, f"{NAME}/report", 60, report))
         yield {"settings": settings, "http": http}
-        job.cancel()
-        await asyncio.wait([job])
 
 
 app = FastAPI(lifespan=lifespan)
@@ -43,6 +39,11 @@ app = FastAPI(lifespan=lifespan)
 @app.get("/")
 async def greet(request: Request) -> dict[str, str]:
     return {"service": NAME, "greeting": request.state.settings.value.greeting}
+
+
+@app.get("/health")
+async def health(request: Request) -> str:
+    return str(request.state.settings.error or "ok")  # the check passes, and its output shows invalid settings
 
 
 @app.get("/upstream")

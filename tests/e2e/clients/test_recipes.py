@@ -142,6 +142,9 @@ def test_periodic_job_runs_in_one_of_its_processes(start: Start, coordd_server: 
         wait_for(is_recorded, "one run for each recorded period")
         assert client.kv_get("report/last")
     assert [host.process.poll() for host in hosts] == [None, None]
+    for host in (host for host in hosts if host.lines):  # the other may not have its signal handler yet
+        host.process.terminate()
+        assert all(line.startswith("reporting") for line in host.ended())
 
 
 def test_run_once_job_completes_once_although_its_host_dies(start: Start) -> None:

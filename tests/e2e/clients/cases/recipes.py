@@ -216,6 +216,25 @@ async def periodic_job_continues_after_the_fault(t: Trial) -> None:
     assert len(json.loads((await t.admin.kv_get(f"{t.name}/.done/turns")).value)) == 1
 
 
+async def periodic_job_finishes_its_run_when_it_is_closed(t: Trial) -> None:
+    runs: list[tuple[int, object]] = []
+
+    async def work(target: Any) -> None:
+        run = t.library.wrap(target)
+        runs.append((run.scheduled_at.year, run.last_success))
+        await t.round.began.wait()
+
+    job = t.library.PeriodicJob(t.client, t.name, 10**10, work, ttl=LONG_TTL_S)
+    async with await job.start():
+        await t.until(lambda: runs, "the work to begin")
+        assert (job.name, job.error) == (t.name, None)
+        closing = t.start(job.close())
+        await t.fault_ends()
+        await closing
+    assert runs == [(1970, None)]
+    assert await t.admin.kv_get(f"{t.name}/.done")
+
+
 async def caches_and_service_work_without_a_block(t: Trial) -> None:
     await t.admin.kv_put(f"{t.name}/limit", "1")
     service = t.library.Service(t.client, t.name, port=80, ttl=LONG_TTL_S)

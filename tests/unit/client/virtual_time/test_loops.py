@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -70,7 +71,8 @@ async def test_leader_that_is_cut_off_is_cancelled_before_the_next_begins_and_le
         NoLeaderError(),
         LockLostError(),
         ConflictError(reason="STALE_FENCE"),
-        ExceptionGroup("tasks", [NoLeaderError()]),
+        DeniedError(),
+        ExceptionGroup("tasks", [NoLeaderError(), DeniedError()]),
     ],
     ids=repr,
 )
@@ -90,7 +92,7 @@ async def test_leader_campaigns_again_after_a_transient_error(other: AsyncClient
 
 @pytest.mark.parametrize(
     "error",
-    [ValueError(), TimeoutError(), DeniedError(), ConflictError(), ExceptionGroup("", [NoLeaderError(), KeyError()])],
+    [ValueError(), TimeoutError(), ConflictError(), ExceptionGroup("", [NoLeaderError(), KeyError()])],
     ids=repr,
 )
 async def test_other_error_resigns_is_logged_and_raised(
@@ -181,7 +183,7 @@ async def test_overrun_skips_missed_periods_and_never_overlaps(cluster: UnitClus
 
 
 @pytest.mark.parametrize("error", [ValueError("no data"), NoLeaderError("no data"), LockLostError("no data")], ids=repr)
-async def test_failed_period_is_tried_once_by_each_process(
+async def test_failed_period_is_retried_until_it_ends(
     cluster: UnitCluster, other: AsyncClient, error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, attempts = await start_of_period(cluster), []
@@ -191,12 +193,12 @@ async def test_failed_period_is_tried_once_by_each_process(
         if attempts[-1] == first:
             raise error
 
-    for _ in range(3):
-        cluster.spawn(run_every(cluster.client(), "report", PERIOD_S, report, ttl=TTL))
+    cluster.spawn(run_every(cluster.client(), "report", PERIOD_S, report, ttl=TTL))
     await asyncio.sleep(1.5 * PERIOD_S)
-    assert attempts == [first, first, first, first + PERIOD_S]
+    assert attempts == [first] * 4 + [first + PERIOD_S]
+    assert await other.kv_keys(".jobs/") == ()
     assert await recorded(other) == [first + PERIOD_S]
-    assert [record.exc_info[1] for record in caplog.records if record.exc_info] == [error] * 3
+    assert [record.exc_info[1] for record in caplog.records if record.exc_info] == [error] * 4
 
 
 async def test_lost_lock_cancels_the_run_and_its_period_starts_over(cluster: UnitCluster, other: AsyncClient) -> None:
@@ -240,7 +242,7 @@ async def test_no_period_repeats_after_the_clock_is_set_back(cluster: UnitCluste
 async def test_period_before_a_full_record_is_skipped_with_a_warning(
     cluster: UnitCluster, other: AsyncClient, first: int, runs_now: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ids = [periods.period_at(first + number, 1).run_id for number in range(runs.MAX_RUNS)]
+    ids = [periods.Period(first + number, 0).run_id for number in range(runs.MAX_RUNS)]
     await other.kv_put("report/.done/turns", msgspec.json.encode(ids))
     await other.kv_put("report/.done", ids[-1])
     done: list[int] = []
@@ -257,6 +259,47 @@ def test_run_ids_of_run_once_never_hold_a_period_back() -> None:
 async def test_invalid_period_is_refused_at_the_call(other: AsyncClient, seconds: Any) -> None:
     with pytest.raises(InvalidError, match=r"seconds|period"):
         run_every(other, "report", seconds, print)
+
+
+# --- permissions -----------------------------------------------------------------------------------------------------
+
+RULES = {"lock": {"report": "write"}, "key_prefix": {"report/": "write"}}
+each_loop = pytest.mark.parametrize(
+    "run", [partial(run_as_leader, value="a"), partial(run_every, seconds=PERIOD_S)], ids=["leader", "every"]
+)
+
+
+@each_loop
+@pytest.mark.parametrize("missing", RULES)
+async def test_denial_at_the_start_is_raised(cluster: UnitCluster, run: Any, missing: str) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("app", {**RULES, missing: {}})
+    with pytest.raises(DeniedError, match=f"add the rule {missing[:3]}"):
+        await run(cluster.client("app"), "report", work=pytest.fail)
+
+
+@each_loop
+@pytest.mark.parametrize("missing", RULES)
+async def test_loop_resumes_after_a_later_denial(cluster: UnitCluster, run: Any, missing: str) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("app", RULES)
+    client, writes = cluster.client("app"), []
+
+    async def work(lock: AsyncLock) -> None:
+        while True:
+            writes.append(await client.kv_put("report/last", "", fence=lock.fence))
+            if not isinstance(lock, AsyncElection):
+                return
+            await asyncio.sleep(1)
+
+    cluster.spawn(run(client, "report", work=work, ttl=TTL))
+    await eventually(lambda: writes)
+    await cluster.put_token("app", {**RULES, missing: {}})
+    await asyncio.sleep(3 * PERIOD_S)
+    await cluster.put_token("app", RULES)
+    writes.clear()
+    await asyncio.sleep(5.1)
+    assert writes
 
 
 # --- cancellation ----------------------------------------------------------------------------------------------------
@@ -300,7 +343,7 @@ async def test_cancellation_from_within_the_work_fails_only_that_run(
 
     cluster.spawn(run_every(other, "report", PERIOD_S, report))
     await asyncio.sleep(1.5 * PERIOD_S)
-    assert await recorded(other) == [first + PERIOD_S]
+    assert (len(begun), await recorded(other)) == (3, [first, first + PERIOD_S])
     assert "of 'report' failed" in caplog.text
 
 
@@ -339,6 +382,22 @@ async def test_plain_function_runs_once_with_asyncio(other: AsyncClient) -> None
     done: list[object] = []
     assert [await run_once_async(other, "report", "monday", done.append) for _ in range(3)] == [True, False, False]
     assert len(done) == 1
+
+
+@pytest.mark.parametrize("kind", [Future, asyncio.Future])
+async def test_future_counts_as_done_only_after_its_success(other: AsyncClient, kind: Any) -> None:
+    pending, cancelled, failed, finished = (kind() for _ in range(4))
+    cancelled.cancel()
+    failed.set_exception(OSError("no disk"))
+    finished.set_result(None)
+
+    async def work(_: object, future: object) -> object:
+        return future
+
+    for future, error in (pending, InvalidError), (cancelled, InvalidError), (failed, OSError):
+        with pytest.raises(error):
+            await run_once_async(other, "report", "monday", partial(work, future=future))
+    assert await run_once_async(other, "report", "monday", partial(work, future=finished))
 
 
 async def test_coroutine_from_on_lost_is_run(cluster: UnitCluster, other: AsyncClient) -> None:

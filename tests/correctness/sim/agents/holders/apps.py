@@ -41,6 +41,7 @@ class App(Process):
             if kind == SOCKET
             else AsyncHttpClient(self.url, token=token, timeout=timeout)
         )
+        self.may_be_denied = False
         self._is_stopped = False
         self._call: asyncio.Task[None] | None = None
 
@@ -70,10 +71,13 @@ class App(Process):
         self._call = task
         await asyncio.wait([task])
         if not task.cancelled() and (error := task.exception()) is not None:
-            if isinstance(error, DeniedError) or not isinstance(error, CoorddError):
+            if not self._is_explained(error):
                 raise error
             self.print(repr(error))
         await asyncio.sleep(self.rng.choice([0.0, 0.3, 1.0]))
+
+    def _is_explained(self, error: BaseException) -> bool:
+        return isinstance(error, CoorddError) and (self.may_be_denied or not isinstance(error, DeniedError))
 
     def maybe_cancel(self, task: asyncio.Task[Any] | None = None) -> None:
         """Perhaps cancel a task, by default the current one, soon, during its next requests or its wait."""
@@ -109,7 +113,7 @@ class App(Process):
     def _execute(self, source: str, names: dict[str, Any]) -> None:
         try:
             exec(source, names)
-        except DeniedError:
-            raise
         except CoorddError as error:
+            if not self._is_explained(error):
+                raise
             self.print(f"exits with {error!r}")

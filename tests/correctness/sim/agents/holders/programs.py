@@ -22,6 +22,7 @@ from coordd.client import (
     AsyncElection,
     AsyncHttpClient,
     AsyncLock,
+    AsyncPeriodicJob,
     AsyncRateLimit,
     AsyncShards,
     AsyncWorkQueue,
@@ -30,7 +31,7 @@ from coordd.client import (
     run_every,
 )
 from coordd.client.recipes import runs
-from coordd.errors import CoorddError, NoJobError, TimedOutError
+from coordd.errors import CoorddError, DeniedError, NoJobError, TimedOutError
 from coordd.messages.query import KvGet, ListLocks
 from tests.correctness.sim.agents.holders.apps import THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Belief, Beliefs, passes_check
@@ -214,7 +215,7 @@ class Election(Program):
 
 
 class Periodic(Program):
-    """Runs never overlap, none begins in a recorded period, and no fault ends a loop."""
+    """Runs never overlap, none begins in a recorded period, and no fault ends a loop. A job's block outlasts its run."""
 
     name = "report"
     heading = "Periodic job"
@@ -226,21 +227,41 @@ class Periodic(Program):
 
     async def call(self, app: App) -> None:
         app.maybe_cancel()
+        attempts: list[bool] = []  # whether each has ended
+        work = partial(self._report, app, attempts)
+        if app.rng.happens(0.5):
+            async with AsyncPeriodicJob(app.client, self.name, self._PERIOD_S, work, ttl=TTL_S) as job:
+                await asyncio.sleep(app.rng.choice([0.1, 2.0, 15.0]))
+                if job._worker.done():
+                    self.beliefs.fail(self.name, f"has ended the job of {app.name}")
+            app.counts["jobs closed"] += 1
+            if not all(attempts):
+                self.beliefs.fail(self.name, f"still runs in {app.name} after its block")
+            attempts.append(False)
+            return
         try:
-            await run_every(app.client, self.name, self._PERIOD_S, partial(self._report, app), ttl=TTL_S)
+            await run_every(app.client, self.name, self._PERIOD_S, work, ttl=TTL_S)
         except CoorddError as error:
-            self.beliefs.fail(self.name, f"has ended the loop of {app.name} with {error!r}")
+            if attempts or not isinstance(error, DeniedError):
+                self.beliefs.fail(self.name, f"has ended the loop of {app.name} with {error!r}")
+            raise
 
-    async def _report(self, app: App, lock: AsyncLock) -> None:
+    async def _report(self, app: App, attempts: list[bool], lock: AsyncLock) -> None:
+        if not all(attempts):
+            self.beliefs.fail(self.name, f"begins a run in {app.name} after its block")
         self._require_unrecorded(app, lock)
-        with working(self.beliefs, app, lock):
-            await app.work()
+        attempts.append(False)
+        try:
+            with working(self.beliefs, app, lock):
+                await app.work()
+        finally:
+            attempts[-1] = True
         if app.rng.happens(0.2):
             raise OSError("the job has failed")
 
     def on_print(self, app: App, names: dict[str, Any], *words: Any) -> None:
-        self._require_unrecorded(app, names["lock"])
-        with self.beliefs.holding(app, names["lock"]):
+        self._require_unrecorded(app, names["run"])
+        with self.beliefs.holding(app, names["run"]):
             time.sleep(app.draw_work_s())
 
     def _require_unrecorded(self, app: App, lock: AsyncLock | Lock) -> None:

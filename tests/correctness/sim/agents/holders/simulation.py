@@ -2,7 +2,8 @@
 
     start    without faults, the applications start one after another
     faults   of servers, agents, links and single requests; calls are cancelled; an operator may
-             destroy a session, and restore a backup; towards the end, the applications stop
+             destroy a session, restore a backup, and take a periodic job's permissions away for a
+             while; towards the end, the applications stop
     probe    their clients are still open, and a new client must get what they held
 
 The holders are counted in all phases. Consecutive seeds take the programs in turn. Every third
@@ -14,20 +15,21 @@ import asyncio
 import contextlib
 import dataclasses
 import io
+import json
 from typing import TextIO
 
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client.recipes import archives
 from coordd.errors import CoorddError
 from coordd.messages import levels
-from coordd.messages.command import DestroySession
+from coordd.messages.command import AclPutPolicy, DestroySession
 from coordd.raft.settings import RaftSettings
 from tests.correctness.sim.agents.applications.processes import virtual_processes
 from tests.correctness.sim.agents.cluster import TUNING, SimulatedCluster
 from tests.correctness.sim.agents.faults import Faults
 from tests.correctness.sim.agents.holders.apps import HTTP, SOCKET, THREADS, App
 from tests.correctness.sim.agents.holders.beliefs import Beliefs
-from tests.correctness.sim.agents.holders.programs import PROGRAMS, Semaphore
+from tests.correctness.sim.agents.holders.programs import PROGRAMS, Periodic, Semaphore
 from tests.correctness.sim.agents.holders.proxy import MAX_DELAY_S
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.agents.server import ServerOptions
@@ -93,13 +95,17 @@ class _Simulation:
         for host in hosts:
             await host.start()
         name = self._program.name
-        rules = {"lock_prefix": {name: "write"}, "key_prefix": {name: "write"}, "session_prefix": {"": "write"}}
-        await cluster.put_token(name, rules)
+        await cluster.put_token(name, self._rules())
         kinds = [HTTP, HTTP, SOCKET, THREADS if self._program.heading else HTTP]
         self._apps = [
             App(cluster, rng.choice(hosts), name, number, rng.choice(kinds), rng.branch(number))
             for number in range(self._program.apps)
         ]
+
+    def _rules(self) -> dict[str, dict[str, str]]:
+        name = self._program.name
+        keys = {name: "write", f".jobs/{name}": "write"}
+        return {"lock_prefix": {name: "write"}, "key_prefix": keys, "session_prefix": {"": "write"}}
 
     async def _start(self, app: App) -> None:
         await asyncio.sleep(app.number * 0.5)
@@ -120,6 +126,8 @@ class _Simulation:
                 group.create_task(self._destroy_session(rng.branch("destroy")))
             if rng.happens(0.3):
                 group.create_task(self._restore(rng.branch("restore")))
+            elif isinstance(self._program, Periodic) and rng.happens(0.7):
+                group.create_task(self._deny(rng.branch("deny")))
         for app in self._apps:
             app.proxy.fault_rate = 0.0
         self._outcome.counts.update(faults.counts)
@@ -133,6 +141,15 @@ class _Simulation:
                 self._beliefs.exempt_sessions.add(belief.session)
             with contextlib.suppress(CoorddError):
                 await self._cluster.client().write(DestroySession(belief.session))
+
+    async def _deny(self, rng: SeededRandom) -> None:
+        for rules in self._rules() | {rng.choice(["lock_prefix", "key_prefix"]): {}}, self._rules():
+            await asyncio.sleep(rng.uniform(0, _FAULTS_S / 3))
+            for app in self._apps:
+                app.may_be_denied = True
+                app.record_fault("policy changed")
+            client = self._cluster.client(timeout=_PROBE_S)
+            await client.write(AclPutPolicy(self._program.name, json.dumps(rules)))
 
     async def _restore(self, rng: SeededRandom) -> None:
         client, writer = self._cluster.client(), ArchiveWriter(io.BytesIO())
