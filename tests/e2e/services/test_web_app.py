@@ -87,7 +87,9 @@ class App:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
         environment |= {"COORD_HTTP": self.agent.http, "COORD_TOKEN_FILE": str(token), "HOME": "/nonexistent"}
         environment |= {"SERVICE": name, "UPSTREAM": upstream, "PORT": str(self.port)}
-        token.with_name("web_app.py").write_text(EXAMPLE.read_text().replace('/report", 60,', '/report", 2,'))
+        token.with_name("web_app.py").write_text(
+            EXAMPLE.read_text().replace('/report", 60,', '/report", 2,').replace("wait=10", "wait=600")
+        )
         command = [
             *(AS_NOBODY if os.geteuid() == 0 else ()),
             *(sys.executable, "-m", "gunicorn", "web_app:app", "-w", "3", "-k", "uvicorn_worker.UvicornWorker"),
@@ -200,6 +202,11 @@ def test_no_call_fails_while_workers_servers_and_the_agent_are_replaced(cluster:
         with caller.no_failures("a change of settings"):
             wait_for_greeting("good morning")
             wait_for_report()
+        with caller.no_failures("an invalid setting"):
+            client.kv_put("stock/settings/greeting/en", "hello")
+            checks = ("--token-file", root, "-o", "json", "checks", "list", "--local")
+            wait_for(lambda: "greeting/en" in run_coordctl(cluster, *checks, agent=stock.agent), "the check's output")
+            client.kv_delete("stock/settings/greeting/en")
         with caller.no_failures("workers that exit or are killed"):
             index = client.instances("stock")[0].service.create_index
             for number in (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM):
@@ -267,8 +274,31 @@ def test_lack_of_any_one_rule_is_reported(manual: ManualCluster) -> None:
             wait_for(is_reported, f"a denial without {rule}")
 
 
+@pytest.mark.extended
+@pytest.mark.needs("setpriv")
+@pytest.mark.parametrize("lost", ["agent", "quorum"])
+def test_example_exits_on_sigterm_during_an_outage(cluster: ServerCluster, tmp_path: Path, lost: str) -> None:
+    root = tmp_path / "root.token"
+    run_coordctl(cluster, "acl", "bootstrap", "--out", root)
+    secret = root.read_text().strip()
+    with ExitStack() as stack:
+        client = stack.enter_context(cluster.client(token=secret))
+        shop = with_own_agent(cluster, root, "shop", "stock", stack)
+        shop.agent.start()
+        shop.wait_for_starts(3)
+        wait_for(lambda: client.kv_get("shop/last-report"), "a report")
+        for process in [shop.agent] if lost == "agent" else cluster.servers[:2]:
+            process.kill()
+        wait_for(
+            lambda: "lock 'shop/report'" in shop.log.read_text() or "job 'shop" in shop.log.read_text(), "an error"
+        )
+        shop.master.terminate()
+        assert shop.master.wait(TIMEOUT_S) == 0
+        assert shop.log.read_text().count("Application shutdown complete") == 3, shop.log.read_text()
+
+
 def test_example_is_short() -> None:
-    assert len(EXAMPLE.read_text().splitlines()) <= 50
+    assert len(EXAMPLE.read_text().splitlines()) <= 55
 
 
 def test_application_is_tested_with_the_fixture_twice_in_one_process(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
-"""Programs of a release and of this version share a lock, a semaphore, shards, a queue and a rate limit."""
+"""Programs of a release and of this version share a lock, a semaphore, shards, a queue, a job and a rate limit."""
 
+import json
 import subprocess
 import sys
 from collections import Counter
@@ -66,6 +67,24 @@ assert coordd.__file__.startswith(sys.argv[1]), coordd.__file__
 with connect(timeout={TIMEOUT_S}) as client, RateLimit(client, "api", 0.001, ttl=3600) as limit:
     for _ in sys.stdin:
         print(limit.members, limit.error, flush=True)
+"""
+JOB_PROGRAM = f"""
+import os, sys, threading, time
+import coordd.client
+
+journal, me, source = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND), sys.argv[2], sys.argv[3]
+assert coordd.__file__.startswith(source), coordd.__file__
+
+def work(lock):
+    os.write(journal, f"begin report {{me}}\\n".encode())
+    time.sleep(1.1)  # so that the next process in the queue gets the next period
+    os.write(journal, f"end report {{me}}\\n".encode())
+
+client = coordd.client.connect(timeout={TIMEOUT_S})
+if me == "job":
+    with coordd.client.PeriodicJob(client, "report", 1, work, ttl=3600):
+        threading.Event().wait()
+coordd.client.run_every(client, "report", 1, work, ttl=3600)
 """
 
 pytestmark = pytest.mark.needs("history")
@@ -147,3 +166,17 @@ def test_programs_of_both_versions_share_a_rate_limit(tmp_path: Path) -> None:
             wait_for(lambda: old_state() == "1 None", "the old program to get the whole rate")
         with RateLimit(client, "api", 0.001, ttl=3600) as limit, pytest.raises(TimedOutError):
             limit.wait(timeout=0)
+
+
+def test_periodic_job_of_both_versions_neither_overlaps_nor_repeats(tmp_path: Path) -> None:
+    (old := tmp_path / "old").mkdir()
+    (journal := tmp_path / "journal").touch()
+    versions = {"old": ({"PYTHONPATH": unpack(old)}, str(old)), "every": ({}, ""), "job": ({}, "")}
+    with Cluster(1) as cluster, cluster.client(timeout=TIMEOUT_S) as client, ExitStack() as stack:
+        for name, (path, source) in versions.items():
+            command = [sys.executable, "-c", JOB_PROGRAM, str(journal), name, source]
+            program = stack.enter_context(subprocess.Popen(command, env=cluster.environment | path, cwd=tmp_path))
+            stack.callback(program.kill)
+        wait_for(lambda: all(journal.read_text().count(f"end report {name}") > 1 for name in versions), "two runs each")
+        with client.lock("report", ttl=3600):
+            assert replay(journal)[0]["report"] == len(json.loads(client.kv_get("report/.done/turns").value))

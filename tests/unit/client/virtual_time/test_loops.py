@@ -263,7 +263,7 @@ async def test_invalid_period_is_refused_at_the_call(other: AsyncClient, seconds
 
 # --- permissions -----------------------------------------------------------------------------------------------------
 
-RULES = {"lock": {"report": "write"}, "key_prefix": {"report/": "write"}}
+RULES = {"lock": {"report": "write"}, "key_prefix": {"report/": "write"}, "session_prefix": {"": "write"}}
 each_loop = pytest.mark.parametrize(
     "run", [partial(run_as_leader, value="a"), partial(run_every, seconds=PERIOD_S)], ids=["leader", "every"]
 )
@@ -274,7 +274,7 @@ each_loop = pytest.mark.parametrize(
 async def test_denial_at_the_start_is_raised(cluster: UnitCluster, run: Any, missing: str) -> None:
     await cluster.enable_acls()
     await cluster.put_token("app", {**RULES, missing: {}})
-    with pytest.raises(DeniedError, match=f"add the rule {missing[:3]}"):
+    with pytest.raises(DeniedError, match=f"add (the rule )?{missing[:3]}"):
         await run(cluster.client("app"), "report", work=pytest.fail)
 
 

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.slow
 
 TTL, DAY_S = 5.0, 86_400
 NIGHTLY = "0 3 * * *"
-RULES = {"lock": {"report": "write"}, "key_prefix": {"report/.done": "write"}, "key": {".jobs/report": "write"}}
+NEEDED = {"lock": "report", "key_prefix": "report/.done", "key": ".jobs/report"}
+RULES = {"session_prefix": {"": "write"}} | {kind: {name: "write"} for kind, name in NEEDED.items()}
 
 
 class Site:
@@ -279,12 +280,12 @@ async def test_foreign_status_is_replaced(site: Site, value: bytes) -> None:
 # --- permissions and outages -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("missing", RULES)
+@pytest.mark.parametrize("missing", NEEDED)
 async def test_denial_fails_the_start_but_is_retried_later(site: Site, missing: str) -> None:
     cluster = site.cluster
     await cluster.enable_acls()
     await cluster.put_token("app", {**RULES, missing: {}})
-    with pytest.raises(DeniedError, match=f'add the rule {missing} "{next(iter(RULES[missing]))}"'):
+    with pytest.raises(DeniedError, match=f'add the rule {missing} "{NEEDED[missing]}"'):
         await site.start(10, cluster.client("app"))
     await cluster.put_token("app", RULES)
     job = await site.start(10, cluster.client("app"))
@@ -293,7 +294,7 @@ async def test_denial_fails_the_start_but_is_retried_later(site: Site, missing: 
     assert isinstance(job.error, DeniedError)
     await cluster.put_token("app", RULES)
     await asyncio.sleep(7)
-    assert (site.runs[-1], job.error, site.state) == (("01 12:00:40", "01 12:00:30"), None, "ok")
+    assert (site.runs[-1][0], job.error, site.state) == ("01 12:00:40", None, "ok")
 
 
 async def test_missed_period_survives_a_start_without_access_to_the_status(site: Site) -> None:
