@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.client import Client, KvGet
+from coordd.client import Client, JobRun, KvGet, PeriodicJob
 from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CompactedError, ConflictError
 from coordd.messages.client import View
@@ -233,3 +233,12 @@ def test_watch_is_cancelled_when_a_part_of_its_range_moves(deployment: GroupDepl
     deployment.move()
     with pytest.raises(AssertionError, match="live in metrics"):
         next(watch)
+
+
+def test_periodic_job_runs_with_its_record_in_a_group(deployment: GroupDeployment) -> None:
+    deployment.move()
+    runs: list[JobRun] = []
+    with PeriodicJob(deployment.local, f"{MOVED}report", 1, runs.append, ttl=3600) as job:
+        wait_for(lambda: runs and runs[-1].last_success, "a second run")
+    assert job.error is None
+    assert len(json.loads(deployment.group.kv_get(f"{MOVED}report/.done/turns").value)) == len(runs)
