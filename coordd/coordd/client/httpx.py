@@ -1,17 +1,10 @@
-"""Transports for httpx that send requests to the healthy instances of a service.
+"""Transports for httpx and httpx2 that send requests to the healthy instances of a service.
 
-    with httpx.Client(transport=Transport(client)) as http:
+    with httpx.Client(mounts={"all://*.coord": Transport(client)}) as http:
         http.get("http://stock.service.coord/items")
 
-This module needs httpx, which the extra `coordd[httpx]` installs.
+This module needs one of the two, which the extras `coordd[httpx]` and `coordd[httpx2]` install.
 """
-
-try:
-    import httpx  # noqa: F401
-except ModuleNotFoundError as error:
-    if error.name != "httpx":
-        raise
-    raise ModuleNotFoundError(f"{__name__} needs the package httpx: install coordd[httpx]", name="httpx") from None
 
 from coordd.client._async.transport import AsyncTransport
 from coordd.client._sync.transport import Transport

@@ -14,8 +14,17 @@ from typing import Any
 
 import pytest
 
+from coordd import limits
 from coordd.client import KvGet
-from coordd.errors import ConfigError, CoorddError, DeniedError, InvalidError, NoPathError, TransportError
+from coordd.errors import (
+    ConfigError,
+    CoorddError,
+    DeniedError,
+    InvalidError,
+    NoPathError,
+    OutcomeUnknownError,
+    TransportError,
+)
 from coordd.messages.command import AclPutPolicy
 from tests.e2e.clients.deployment import PREFIX, ROOT_TOKEN, Deployment, deploy
 from tests.e2e.clients.facade import Library
@@ -209,6 +218,45 @@ async def test_cache_converges_or_reports(
         for variant in CLIENTS:
             tasks.create_task(run(variant))
     assert disturbance is callback_exits or "a subscription has ended" not in caplog.text, "each retry would log it"
+
+
+@pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
+async def test_parse_keeps_its_value_while_a_part_of_the_prefix_is_lost(
+    deployment: Deployment, variant: Variant
+) -> None:
+    async with AsyncExitStack() as stack:
+        program, seen = Program(deployment, variant, stack), []
+        await program.start_filled()
+        cache = program.library.KvCache(program.client, program.prefix, parse=lambda values: seen.append(set(values)))
+        program.cache = await stack.enter_async_context(cache)
+        before = program.cache.values
+        program.allow("old", "a")
+        await program.until_reported(DeniedError)
+        program.write()
+        assert program.cache.values == before
+        program.allow("old", "a", "b")  # the views stay filtered
+        await program.until_current()
+        assert all(keys == {"a", "b"} for keys in seen)
+        program.admin.kv_delete(f"{program.prefix}b")
+        await program.until_current()
+
+
+@pytest.mark.parametrize("variant", [each for each in CLIENTS if each.is_http], ids=lambda variant: variant.name)
+async def test_response_above_the_limit_recommends_the_socket(
+    deployment: Deployment, variant: Variant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncExitStack() as stack:
+        await (program := Program(deployment, variant, stack)).start_filled()
+        library, client = program.library, program.client
+        with monkeypatch.context() as patch:
+            patch.setattr(limits, "AGENT_RESPONSE", limits.AGENT_RESPONSE._replace(size=10))
+            await program.until_reported(InvalidError)
+            for cache in library.ServiceCache(client, "web"), library.KvCache(client, program.prefix):
+                with pytest.raises(InvalidError, match=r"^an agent's response exceeds .* use the agent's socket"):
+                    await asyncio.wait_for(cache.start(), TIMEOUT_S)
+            with pytest.raises(OutcomeUnknownError, match="exceeds"):
+                await client.kv_put(program.prefix, "a")
+        await program.until_current()
 
 
 @pytest.mark.extended

@@ -13,8 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 import httpx
+import httpx2
 import pytest
 
 from coordd.client import HttpClient, Service, ServiceHealth, connect, connect_async
@@ -33,16 +35,30 @@ pytestmark = pytest.mark.xdist_group("transport")
 
 WITHOUT_HTTPX = """
 import sys
-sys.modules["httpx"] = None
+sys.modules["httpx"] = sys.modules["httpx2"] = None
 from coordd.client import *
 import coordd.client.httpx
+"""
+WITH_ONE_LIBRARY = """
+import sys
+sys.modules[sys.argv[1]] = None
+httpx = __import__(sys.argv[2])
+from coordd.client import connect
+from coordd.client.httpx import Transport
+
+with connect(timeout=60) as client, httpx.Client(mounts={"all://*.coord": Transport(client)}, timeout=60) as http:
+    http.get(sys.argv[3]).raise_for_status()
+    try:
+        http.get("http://absent.coord")
+    except httpx.ConnectError as error:
+        print(error)
 """
 FORKING = """
 import os, sys, httpx
 from coordd.client import connect
 from coordd.client.httpx import Transport
 
-with connect(timeout=60) as client, httpx.Client(transport=Transport(client), timeout=60) as http:
+with connect(timeout=60) as client, httpx.Client(transport=Transport(client, services=sys.argv[3:]), timeout=60) as http:
     def connection(name):
         return http.get(f"http://{name}.service.coord").headers["Client-Port"]
 
@@ -107,20 +123,40 @@ def serve(
 
 def test_missing_httpx_names_the_extra() -> None:
     result = subprocess.run([sys.executable, "-c", WITHOUT_HTTPX], capture_output=True, text=True)
-    assert "ModuleNotFoundError: coordd.client.httpx needs the package httpx: install coordd[httpx]" in result.stderr
+    assert "coordd.client.httpx needs the package httpx or httpx2: install coordd[httpx] or" in result.stderr
 
 
-def test_first_request_without_an_agent_names_the_cause() -> None:
+@pytest.mark.parametrize(("missing", "used"), [("httpx", "httpx2"), ("httpx2", "httpx")])
+def test_one_library_is_enough(deployment: Deployment, client: HttpClient, missing: str, used: str) -> None:
+    with serve() as port, Service(client, name := f"{PREFIX}only-{used}", port=port, ttl=3600):
+        command = [sys.executable, "-c", WITH_ONE_LIBRARY, missing, used, f"http://{name}.service.coord"]
+        result = subprocess.run(command, env=environment(deployment), capture_output=True, text=True)
+    assert result.stdout.startswith("can't look up absent.coord"), result.stderr
+
+
+def test_wrapped_transport_of_the_other_library_is_refused(client: HttpClient) -> None:
+    with (
+        httpx2.Client(transport=Transport(client, transport=httpx.HTTPTransport())) as http,
+        pytest.raises(TypeError, match="transport must be from httpx2"),
+    ):
+        http.get("http://stock.service.coord")
+
+
+@pytest.mark.parametrize("services", [[], ["stock"]])
+def test_first_request_without_an_agent_names_the_cause(services: list[str]) -> None:
     with (
         HttpClient(f"http://127.0.0.1:{own_ports(1)[0]}") as client,
-        httpx.Client(transport=Transport(client), timeout=2) as http,
+        httpx.Client(transport=Transport(client, services=services), timeout=2) as http,
         pytest.raises(httpx.ConnectTimeout, match=r"^can't look up stock.service.coord: .*agent"),
     ):
         http.get("http://stock.service.coord")
 
 
 @pytest.mark.parametrize("has_proxy", [False, True])
-def test_tls_verifies_the_name_even_on_an_open_connection(client: HttpClient, tmp_path: Path, has_proxy: bool) -> None:
+@pytest.mark.parametrize("httpx", [httpx, httpx2], ids=lambda library: library.__name__)
+def test_tls_verifies_the_name_even_on_an_open_connection(
+    client: HttpClient, tmp_path: Path, has_proxy: bool, httpx: Any
+) -> None:
     certified, other = f"{PREFIX}certified", f"{PREFIX}other"
     authority = issue(tmp_path / "ca.pem", None)
     certificate = issue(tmp_path / "server.pem", authority, f"{certified}.service.coord")
@@ -155,8 +191,9 @@ def test_denial_differs_from_a_service_without_instances(client: HttpClient) -> 
 
 
 @pytest.mark.parametrize("over_http", [True, False])
+@pytest.mark.parametrize("are_listed", [False, True])
 def test_forked_child_has_its_own_connections_and_caches(
-    deployment: Deployment, client: HttpClient, over_http: bool
+    deployment: Deployment, client: HttpClient, over_http: bool, are_listed: bool
 ) -> None:
     names = [f"{PREFIX}before-{over_http}", f"{PREFIX}after-{over_http}"]
     with (
@@ -164,7 +201,7 @@ def test_forked_child_has_its_own_connections_and_caches(
         Service(client, names[0], port=port, ttl=3600),
         Service(client, names[1], port=port, ttl=3600),
     ):
-        command = [sys.executable, "-c", FORKING, *names]
+        command = [sys.executable, "-c", FORKING, *names, *(names if are_listed else ())]
         subprocess.run(command, env=environment(deployment, over_http=over_http), check=True, timeout=2 * TIMEOUT_S)
 
 

@@ -1,6 +1,7 @@
 """Tests `KvCache` and `ServiceCache` with a client whose subscriptions the test controls."""
 
 import asyncio
+import itertools
 import json
 import multiprocessing
 import os
@@ -437,6 +438,55 @@ def test_failed_updates_outrank_invalid_settings_and_do_not_reset_their_age(capl
         assert caplog.text.count("invalid settings") == 1
         client.subscriptions[1].send(view(limit=b"10"))
         assert (cache.value, cache.error, cache.freshness.age()) == (10, None, 0)
+
+
+def test_table_that_appears_after_the_start_is_reported() -> None:
+    class Settings(pydantic.BaseModel):
+        limit: int
+        db: dict[str, str] = {}
+
+    client = Client(view(limit=b"10"))
+    with KvCache(client, "app/", parse=Settings.model_validate) as cache:
+        client.subscriptions[0].send(view(limit=b"20", **{"db/host": b"a"}))
+        assert isinstance(cache.error, ConfigError)
+        assert (cache.value.limit, "nested" in str(cache.error)) == (10, True)
+
+
+@pytest.mark.parametrize("visible", [{}, {"limit": b"20"}])
+@pytest.mark.parametrize("cause", ["rules", "restored rules", "outage"])
+def test_parse_never_gets_a_view_that_may_hide_a_key(
+    visible: dict[str, bytes], cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd.client._sync.caches.MAX_RETRY_S", 0.01)
+    client, seen = RestrictedClient(view(limit=b"10", signup=b"no")), []
+    client.stored = view(limit=b"20", signup=b"no")
+    client.readable = "app/limit" if cause == "rules" else "app/"
+    if cause == "outage":
+        monkeypatch.setattr(client, "read", Client().read)
+    with KvCache(client, "app/", parse=seen.append) as cache:
+        client.send_filtered(**visible)
+        wait_for(lambda: isinstance(cache.error, NoLeaderError if cause == "outage" else DeniedError))
+        assert cache.freshness.age() > 0
+        wait_for(lambda: client.send_filtered(limit=b"20", signup=b"no") or cache.error is None)
+    assert seen == [{"limit": "10", "signup": "no"}, {"limit": "20", "signup": "no"}]
+
+
+@pytest.mark.parametrize("readable", ["app/", "app/limit"])
+def test_writes_during_each_verification_prevent_neither_updates_nor_the_error(readable: str) -> None:
+    class BusyClient(RestrictedClient):
+        def read(self, query: Query, **options: object) -> ReadResult:
+            self.send_filtered(limit=str(next(limits)).encode())
+            return super().read(query)
+
+    client, limits = BusyClient(view(limit=b"0", gone=b"x")), itertools.count(2)
+    client.readable = readable
+    with KvCache(client, "app/", parse=pop_limit) as cache:
+        client.send_filtered(limit=b"1")
+        if readable == "app/":
+            wait_for(lambda: (cache.value, cache.error) == (3, None))
+        else:
+            wait_for(lambda: isinstance(cache.error, DeniedError))
+            assert cache.value == 0
 
 
 @pytest.mark.parametrize("visible", [{}, {"other": b"1"}])

@@ -6,8 +6,8 @@ supplied, so the only way to extend its key is a host that compares by more than
 """
 
 import os
-
-import httpx
+from functools import cache
+from typing import Any
 
 
 class _PooledHost(bytes):
@@ -22,15 +22,21 @@ class _PooledHost(bytes):
     __hash__ = bytes.__hash__
 
 
-class InstanceUrl(httpx.URL):
-    """A URL with an instance's address. It shares connections only with URLs that have the same
-    `server_name` and were created in the same process, so a forked child never uses its parent's."""
+@cache
+def instance_url_type(library: Any) -> Any:
+    """Return the class of the instances' URLs for httpx or httpx2."""
 
-    def __init__(self, url: httpx.URL, host: str, port: int | None, server_name: str) -> None:
-        super().__init__(url, host=host, port=port)
-        self._pooled_host = _PooledHost(super().raw_host)
-        self._pooled_host.pool_key = (server_name, os.getpid())
+    class InstanceUrl(library.URL):  # type: ignore[misc]
+        """A URL with an instance's address. It shares connections only with URLs that have the same
+        `server_name` and were created in the same process, so a forked child never uses its parent's."""
 
-    @property
-    def raw_host(self) -> bytes:
-        return self._pooled_host
+        def __init__(self, url: object, host: str, port: int | None, server_name: str) -> None:
+            super().__init__(url, host=host, port=port)
+            self._pooled_host = _PooledHost(super().raw_host)
+            self._pooled_host.pool_key = (server_name, os.getpid())
+
+        @property
+        def raw_host(self) -> bytes:
+            return self._pooled_host
+
+    return InstanceUrl

@@ -65,6 +65,11 @@ def needs_rules(before: QueryResult | None, result: QueryResult) -> bool:
     return is_empty(result) or bool(_gone(before, result))
 
 
+def is_outdated(before: QueryResult | None, result: QueryResult, current: QueryResult) -> bool:
+    """Return whether `current`, a later read, has rows that a filtered result shows as deleted."""
+    return not is_empty(current) if is_empty(result) else not _gone(before, result).isdisjoint(_subjects(current))
+
+
 def _allows_some(authorizer: Authorizer, query: object) -> bool:
     """Return whether the token may read any row that the query could ever return."""
 

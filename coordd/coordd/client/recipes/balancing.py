@@ -64,11 +64,11 @@ class Names:
     def __init__(self, domains: Iterable[str], services: Iterable[str]) -> None:
         """Raises: InvalidError."""
         self._domains = sorted(map(normalize, domains), key=len, reverse=True)  # one may end with another
-        self._services = frozenset(map(normalize, services))
+        self.services = frozenset(map(normalize, services))
         for domain in self._domains:
             if not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", domain):
                 raise InvalidError(f"invalid domain {domain!r} in domains: expected a name such as 'coord'")
-        for service in self._services:
+        for service in self.services:
             if not re.fullmatch(_LABEL, service):
                 raise InvalidError(f"invalid name {service!r} in services: expected a name such as 'stock'")
 
@@ -76,7 +76,7 @@ class Names:
         """Return what a host name selects, or None for a name that belongs to DNS. Raises: InvalidError
         for a name in one of the domains that selects no service."""
         name = normalize(host)
-        if name in self._services:
+        if name in self.services:
             return Selector(name)
         if (domain := self._domain_of(name)) is None:
             return None

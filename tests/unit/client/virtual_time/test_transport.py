@@ -7,21 +7,30 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import httpx
+import httpx2
 import pytest
 
 from coordd.client._async import service_caches
 from coordd.client.httpx import AsyncTransport
-from coordd.errors import DeniedError, InvalidError, NoPathError
+from coordd.errors import DeniedError, InvalidError, NoLeaderError, NoPathError
 from coordd.messages.command import CheckDefinition, LaterFields, Register, ServiceDefinition
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import query_of
 
 URL = "http://stock.service.coord/items"
 HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-UNSENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError)
 
 
-class Network(httpx.AsyncBaseTransport):
+@pytest.fixture(autouse=True, params=[httpx, httpx2], ids=lambda library: library.__name__)
+def _each_library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(globals(), "httpx", request.param)
+
+
+def unsent_errors() -> tuple[type[httpx.TransportError], ...]:
+    return httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError
+
+
+class Network(httpx.AsyncBaseTransport, httpx2.AsyncBaseTransport):
     """Records requests. A host in `failures` raises that error, and reads the body first unless it can't connect."""
 
     def __init__(self) -> None:
@@ -32,7 +41,7 @@ class Network(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         self.requests.append(request)
         failure = self.failures.get(request.url.host)
-        body = b"" if failure in UNSENT else await request.aread()
+        body = b"" if failure in unsent_errors() else await request.aread()
         if failure:
             raise failure("failed")
         if request.url.path == "/login":
@@ -130,7 +139,7 @@ async def test_name_without_instances_fails_and_never_reaches_dns(
 @pytest.mark.parametrize("host", ["example.com", "stock.service.coord.example", "xcoord", "shop", "[::1]"])
 async def test_other_hosts_are_passed_on_unchanged(http: httpx.AsyncClient, network: Network, host: str) -> None:
     response = await http.get(f"http://{host}/")
-    assert (network.requests, running_caches()) == ([response.request], 0)
+    assert (network.requests, running_caches()) == ([response.request], 1)  # the cache of `services`
 
 
 async def test_redirects_and_cookies_use_the_name(
@@ -152,11 +161,11 @@ async def test_request_is_repeated_only_where_that_is_safe(
     unanswered = (httpx.ReadError, httpx.ReadTimeout, httpx.WriteError, httpx.RemoteProtocolError)
     local = (httpx.PoolTimeout, httpx.LocalProtocolError)
     methods = ("GET", "HEAD", "POST", "PUT", "DELETE")
-    for method, failure, streams in itertools.product(methods, UNSENT + unanswered + local, (False, True)):
+    for method, failure, streams in itertools.product(methods, unsent_errors() + unanswered + local, (False, True)):
         network.requests, network.failures = [], dict.fromkeys(hosts, failure)
         with pytest.raises(failure, match="failed") as raised:
             await http.request(method, URL, content=chunks() if streams else b"body")
-        is_safe = failure in UNSENT or (failure in unanswered and method in ("GET", "HEAD") and not streams)
+        is_safe = failure in unsent_errors() or (failure in unanswered and method in ("GET", "HEAD") and not streams)
         tried = [request.url.host for request in network.requests]
         assert len(tried) == len(set(tried)) == (3 if is_safe else 1), (method, failure, streams)
         assert raised.value.request.url == URL
@@ -196,6 +205,44 @@ async def test_outage_fails_only_the_first_request_for_a_service(cluster: UnitCl
         assert isinstance(task.exception(), httpx.ConnectTimeout)
     await cluster.reconnect()
     assert ((await patient).status_code, running_caches()) == (200, 2)
+
+
+@pytest.mark.parametrize("obstacle", ["none", "outage", "denial"])
+async def test_caches_of_services_are_filled_without_a_request(
+    cluster: UnitCluster, network: Network, obstacle: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_caches, "MAX_CACHES", 1)
+    await register(cluster, *HOSTS)
+    cluster.proxy.error = {"outage": NoLeaderError("no quorum"), "denial": DeniedError("no")}.get(obstacle)
+    http = httpx.AsyncClient(transport=AsyncTransport(cluster.agent_client, transport=network, services=["Stock"]))
+    await asyncio.sleep(60)
+    if cluster.proxy.error:
+        with pytest.raises(httpx.ConnectTimeout if obstacle == "outage" else httpx.ConnectError, match="look up.*no"):
+            await http.get(URL)
+    cluster.proxy.error = None
+    await asyncio.sleep(60)
+    for other in "ab":
+        with pytest.raises(httpx.ConnectError, match="no healthy instance"):
+            await http.get(f"http://{other}.service.coord")
+    await cluster.disconnect()
+    await asyncio.sleep(60)
+    assert (await http.get("http://stock/")).status_code == 200
+    await http.aclose()
+    await asyncio.sleep(1)
+    assert running_caches() == 0
+
+
+async def test_transport_from_outside_the_loop_starts_its_caches_when_entered(
+    cluster: UnitCluster, network: Network
+) -> None:
+    loop = asyncio.get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        transport = AsyncTransport(cluster.agent_client, transport=network, services=["stock"])
+    finally:
+        asyncio._set_running_loop(loop)
+    async with httpx.AsyncClient(mounts={"all://*.coord": transport, "all://stock": transport}):
+        assert running_caches() == 1
 
 
 async def test_cache_is_used_while_its_datacenter_is_unreachable(cluster: UnitCluster, http: httpx.AsyncClient) -> None:
