@@ -148,7 +148,8 @@ async def caches_follow_or_report_their_age(t: Trial) -> None:
 
 async def cache_keeps_its_last_valid_value(t: Trial) -> None:
     await t.admin.kv_put(f"{t.name}/limit", "1")
-    async with t.library.KvCache(t.client, f"{t.name}/", parse=lambda keys: int(keys.get("limit", 0))) as settings:
+    parse = t.library.nested(lambda keys: int(keys.get("limit", 0)))
+    async with t.library.KvCache(t.client, f"{t.name}/", parse=parse) as settings:
         await t.until(lambda: settings.value, "the key")  # the first result may come from a follower that lags
         await t.admin.kv_put(f"{t.name}/limit", "two")
         await t.until(lambda: isinstance(settings.error, ConfigError), "the invalid value to be reported")

@@ -217,7 +217,7 @@ async def test_caches_of_services_are_filled_without_a_request(
     http = httpx.AsyncClient(transport=AsyncTransport(cluster.agent_client, transport=network, services=["Stock"]))
     await asyncio.sleep(60)
     if cluster.proxy.error:
-        with pytest.raises(httpx.ConnectTimeout if obstacle == "outage" else httpx.ConnectError, match="look up.*no"):
+        with pytest.raises(httpx.ConnectTimeout if obstacle == "outage" else httpx.ConnectError, match=r"look up.*no"):
             await http.get(URL)
     cluster.proxy.error = None
     await asyncio.sleep(60)
