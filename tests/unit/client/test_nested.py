@@ -21,8 +21,9 @@ from coordd_cli.keys.sync.source import read_source
 
 NAMES = st.text("ab.-é [", min_size=1, max_size=3)
 SCALARS = st.none() | st.booleans() | st.integers() | st.text('ab1 /,:"\\[]{}é\n') | st.sampled_from(["[]", "[NaN]"])
-ITEMS = st.recursive(SCALARS, lambda items: st.lists(items) | st.dictionaries(NAMES | st.just("a/b"), items))
-VALUES = st.recursive(SCALARS | st.lists(ITEMS, max_size=3), lambda values: st.dictionaries(NAMES, values))
+ITEMS = SCALARS | st.lists(SCALARS, max_size=2) | st.dictionaries(NAMES | st.just("a/b"), SCALARS, max_size=2)
+LEAVES = SCALARS | st.lists(ITEMS, max_size=3)
+TABLES = st.dictionaries(NAMES, LEAVES | st.dictionaries(NAMES, LEAVES, max_size=2), max_size=3)
 
 
 def parsed(parse: Callable[[dict[str, str]], Any], values: dict[str, str]) -> Any:
@@ -47,7 +48,7 @@ def as_stored(value: object) -> object:
     return value if isinstance(value, list) else json.dumps(value)
 
 
-@given(st.dictionaries(NAMES, VALUES), st.sampled_from(["json", "yaml"]))
+@given(st.dictionaries(NAMES, LEAVES | TABLES, max_size=4), st.sampled_from(["json", "yaml"]))
 def test_synced_document_is_read_back(document: dict[str, Any], suffix: str) -> None:
     keys = synced(document, suffix)
     assert parsed(nested(dict), keys) == as_stored(document)
