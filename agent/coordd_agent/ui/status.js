@@ -16,7 +16,8 @@ const VIEWS = { service: "services", node: "nodes", agent: "nodes" };
 const element = document.getElementById("status");
 const [headline, list] = element.children;
 
-function subject({ Kind, Name }) {
+function subject({ Kind, Subkind, Name }) {
+  if (Subkind) return `${Subkind} ${Name}`.trim(); // a job has no view
   if (Kind === "server" || Kind === "cluster") return link(`${Kind} ${Name}`.trim(), "servers");
   return Name && VIEWS[Kind] ? link(`${Kind} ${Name}`, VIEWS[Kind], Name) : `${Kind} ${Name}`.trim();
 }

@@ -50,7 +50,7 @@ class Limits(msgspec.Struct, frozen=True):
     sessions: int = 65_536
     reserved_sessions: int = 8_192
     """Further sessions that can't be etcd leases, from feature level 13 on."""
-    policies_for_one_token: int = 64
+    policies_for_one_token: int = limits.TOKEN_LINKS
     prepared_queries: int = 4_096
     events: int = 256
     timeline: int = KEPT_EVENTS

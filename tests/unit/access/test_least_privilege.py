@@ -156,7 +156,7 @@ def is_filtered(endpoint: Endpoint, response: Response, full: Response) -> bool:
     if endpoint.path == "/v1/coordd/keys/count":
         return bool(document["Count"] <= full.json["Count"])
     if endpoint.path == "/v1/coordd/status":
-        known = [item for item in document["Items"] if item["Level"] != "unknown"]
+        known = [item for item in document["Items"] if item["Level"] != "unknown" and "missing" not in item["Text"]]
         return known != document["Items"] and is_part(known, full.json["Items"])
     if endpoint.path == "/v1/coordd/keys/versions":  # `Enabled` is about the readable keys
         document["Enabled"] = None

@@ -11,9 +11,11 @@ import msgspec
 
 from coordd.access.builtin import TEMPLATES, builtin
 from coordd.errors import BusyError
+from coordd.limits import TOKEN_LINKS
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import ListRoles, RoleInfo, Roles
 from coordd.messages.query import ListPolicies, Policies, PolicyInfo
+from coordd.messages.refusals import Invalid, Refused
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access.schemas import (
     AclLink,
@@ -170,7 +172,16 @@ def _lowered(matching: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(form for text in matching for form in (text, text.lower())))
 
 
+def check_count(links: Sequence[AclLink], reason: Invalid) -> None:
+    """Refuse too many links before they are looked up. An ID and a name may mean the same object, so they are
+    counted separately, and the servers do the exact count."""
+    ids, names = {link.id.lower() for link in links if link.id}, {link.name.lower() for link in links if not link.id}
+    if any(sum(builtin(text) is None for text in texts) > TOKEN_LINKS for texts in (ids, names)):
+        raise Refused(reason, TOKEN_LINKS).as_error()
+
+
 async def policy_names(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
+    check_count(links, Invalid.TOO_MANY_POLICIES)
     known = await stored_policies(request, *(link.id or link.name for link in links))
     by_id = {target.id: target.name for target in known}
     names = []

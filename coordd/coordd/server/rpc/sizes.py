@@ -5,6 +5,7 @@ state and no token, and take at most one pass over the request. A command that f
 reaches the log. The state has the same limits, with the same errors, for entries of older leaders.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -84,10 +85,22 @@ def _check_texts(message: msgspec.Struct) -> None:
     """Refuse a long string at any depth, except for a policy. Even a lookup that finds nothing leaves
     its key in the row cache and in SQLite's prepared statement."""
     values = values_in(message)
-    if too_long := sum(1 for value in values if type(value) is str and len(value) > _MAX_TEXT):
-        policies = (getattr(value, name, "") for value in values if type(value) in _WITH_RULES for name in _RULES)
-        if too_long > sum(len(policy) > _MAX_TEXT for policy in policies):
-            raise InvalidError(limits.NATIVE_TEXT.too_large)
+    too_long = [value for value in values if type(value) is str and len(value) > _MAX_TEXT]
+    policies = (getattr(value, name, "") for value in values if type(value) in _WITH_RULES for name in _RULES)
+    if too_long and (others := Counter(too_long) - Counter(policies)):
+        limit = f"no string may exceed {limits.NATIVE_TEXT.amount}, and most fields allow fewer"
+        raise InvalidError(f"{_field_with(next(iter(others)), values)} is too long: {limit}")
+
+
+def _field_with(text: str, values: Iterable[Any]) -> str:
+    """Name the field that holds a string, by itself or in a list or map."""
+    for value in values:
+        for name in getattr(value, "__struct_fields__", ()):
+            field = getattr(value, name)
+            items = (*field, *field.values()) if type(field) is dict else field if type(field) is tuple else (field,)
+            if text in items:
+                return f"the field {name!r} of {type(value).__name__}"
+    return "a string"
 
 
 def _is_open(command: c.Command) -> bool:
