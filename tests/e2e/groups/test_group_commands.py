@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordd.client import Client
-from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
 from tests.support.group_cluster import ChainWriter, GroupCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -54,3 +54,24 @@ def test_group_add_and_merge_lose_no_write_through_an_agent(tmp_path: Path) -> N
                 assert run("group", "list") == []
                 expected = {key: value for writer in chains for key, value in writer.finish().items()}
                 assert {pair.key: pair.value.decode() for pair in client.kv_list("")} == expected
+
+
+def test_jobs_and_status_show_jobs_in_and_around_a_group(tmp_path: Path) -> None:
+    names = ["a/late", "m/late", "z/late"]
+    with GroupCluster(tmp_path) as cluster:
+        cluster.bootstrap()
+        with AgentProcess(cluster, "a") as agent:
+            agent.start()
+            for name in names:
+                run_coordctl(cluster, "kv", "put", f".jobs/{name}", '{"due": 1700000000}')
+            run_coordctl(cluster, "group", "add", "jobs", "--prefix", ".jobs/m/")
+
+            def in_status(path: AgentProcess | None) -> list[str]:
+                items = json.loads(coordctl(cluster, "status", "-o", "json", agent=path).stdout)["items"]
+                return [item["name"] for item in items if item["subkind"] == "job"]
+
+            for path in (None, agent):
+                wait_for(lambda path=path: in_status(path) == names, "all jobs in the status")
+                assert [
+                    row["name"] for row in json.loads(run_coordctl(cluster, "jobs", "-o", "json", agent=path))
+                ] == names

@@ -67,6 +67,16 @@ def test_drain_of_the_last_instance_is_a_problem_on_every_page(page: Page, clust
     page.wait_for_text(f"The whole host is drained: {HOSTILE}")
 
 
+def test_overdue_job_is_shown_without_a_link_to_a_service(page: Page, cluster: DevCluster) -> None:
+    cluster.coordctl("kv", "put", ".jobs/export", '{"due": 1700000000}')
+    try:
+        page.open("services")
+        page.wait_for_text("job export", "coordctl kv delete .jobs/export", where="#status")
+        assert "export" not in page.text("#status a")
+    finally:
+        cluster.coordctl("kv", "delete", ".jobs/export")
+
+
 @pytest.mark.usefixtures("host")
 def test_end_of_a_drain_keeps_the_focus_and_claims_no_earlier_time(page: Page) -> None:
     page.open("nodes/H2")

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from coordd.messages.command import AclDeleteToken, CheckDefinition, Register, ServiceDefinition
+from coordd.messages.command import AclDeleteToken, CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.node_check import PROBLEM_CHECK
 from coordd_agent.info import Metrics
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
@@ -82,3 +82,17 @@ async def test_outage_is_reported_in_time_and_is_not_published_afterwards() -> N
             await asyncio.sleep(0.1)
             assert PROBLEM_CHECK not in in_catalog(cluster)
         assert await rows(host, cluster.token) == [("note", "backup", "")]
+
+
+async def test_jobs_after_huge_values_are_reported_with_a_subkind() -> None:
+    async with SimulatedCluster(3) as cluster:
+        host = await start_agent(cluster, "all services")
+        for number in range(14):
+            await cluster.client().write(KvPut(f".jobs/pay/{number}", bytes(512 * 1024)))
+        await cluster.client().write(KvPut(".jobs/shop/export", b'{"due": 1}'))
+        await asyncio.sleep(1)
+        items = (await host.http("GET", PATH, token=cluster.token)).json["Items"]
+        assert [(item["Level"], item["Kind"], item["Subkind"], item["Name"]) for item in items[:2]] == [
+            ("problem", "service", "job", "shop/export"),
+            ("unknown", "service", "job", "pay/"),
+        ]

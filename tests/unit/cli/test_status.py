@@ -3,17 +3,20 @@
 from itertools import combinations
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from coordd.errors import DeniedError, NoLeaderError
+from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages import drain, reasons
 from coordd.messages.client import ClusterHealth, GroupHealth, Info, ReadResult, ServerInfo, Servers
 from coordd.messages.command import CheckDefinition
+from coordd.messages.jobs import JobStatus
+from coordd.messages.keyspace import KvPair
 from coordd.messages.node_check import AGENT_STOPPED, CONFLICT_CHECK, PROBLEM_CHECK, REFUSED_CHECK
-from coordd.messages.query import Checks, ServiceNames
+from coordd.messages.query import Checks, KvPairs, ServiceNames
 from coordd.messages.results import CheckInfo, LoopbackUse, Trouble, Troubles
-from coordd.messages.status import MAX_ROWS, Replies, ServerReplies, diagnose
+from coordd.messages.status import MAX_ROWS, JobScan, Replies, ServerReplies, diagnose
 from coordd.types import ServerId
 from coordd_cli.members.status import exit_code
 
@@ -60,7 +63,38 @@ def marked(check_id: str, kind: str = "agent") -> Replies:
     return cluster()._replace(marks=marks(CheckDefinition(check_id, "", "passing", output="text", type=kind)))
 
 
+def job_page(*names: str, session: str = "", following: str = "", **fields: Any) -> ReadResult:
+    value = msgspec.json.encode(JobStatus("every 5 s", NOW - 600, **fields))
+    pairs = tuple(KvPair(f".jobs/{name}", value, 0, 1, 1, 0, 1, session) for name in names)
+    return ReadResult(1, KvPairs(pairs, following))
+
+
+def with_jobs(*pages: ReadResult | CoorddError) -> Replies:
+    scan = JobScan(NOW)
+    for page in pages:
+        scan.add(page)
+    assert scan.query is None
+    return cluster()._replace(jobs=scan)
+
+
 CASES = {
+    "no jobs": (with_jobs(job_page()), 0, ""),
+    "overdue job": (with_jobs(job_page("a")), 12, "problem service a"),
+    "job without a name": (with_jobs(job_page("")), 12, "problem service"),
+    "hidden jobs": (with_jobs(replace(job_page(), filtered=True)), 0, "note service"),
+    "denied jobs": (with_jobs(DENIED), 0, "note service"),
+    "hidden jobs and services": (
+        with_jobs(DENIED)._replace(unhealthy=replace(unhealthy(), filtered=True)),
+        4,
+        "unknown service",
+    ),
+    "outdated jobs": (with_jobs(replace(job_page("a"), age_ms=590_000)), 4, "unknown cluster"),
+    "failed second page of jobs": (
+        with_jobs(job_page("a", following=".jobs/a"), FAILED),
+        12,
+        "problem service a, unknown service",
+    ),
+    "endless jobs": (with_jobs(*(job_page(following=f".jobs/{n}") for n in range(48))), 4, "unknown service"),
     "healthy": (cluster(), 0, ""),
     "momentarily unhealthy": (cluster()._replace(health=replace(HEALTH, healthy=False)), 0, ""),
     "advice": (cluster()._replace(health=replace(HEALTH, advice=("add a voter",))), 0, "note cluster"),
@@ -163,3 +197,23 @@ def test_notes_never_displace_a_problem() -> None:
     nodes = (*(Trouble(f"a{number}", "maintenance") for number in range(MAX_ROWS)), Trouble("z", "critical"))
     status = diagnose(cluster()._replace(unhealthy=unhealthy(nodes)), NOW)
     assert (status.omitted, status.limited(10).omitted, status.limited(10).items[0].name) == (1, MAX_ROWS - 9, "z")
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"error": "from an earlier period"}, "no process has attempted it"),
+        ({"attempts": 1, "error": "OSError: `x`"}, "OSError: 'x'"),
+        ({"attempts": 2, "error": "earlier", "started_at": NOW}, "its last attempt on h1:7 was interrupted"),
+        ({"attempts": 2, "session": "s"}, "running on h1:7"),
+    ],
+)
+def test_overdue_job_has_its_cause_and_the_command_that_retires_it(fields: dict[str, Any], cause: str) -> None:
+    row = diagnose(with_jobs(job_page("a", process="h1:7", **fields)), NOW).items[0]
+    assert row.text == f"overdue for 10 min: {cause}; if the job is retired, run `coordctl kv delete .jobs/a`"
+
+
+def test_jobs_never_displace_a_service() -> None:
+    replies = service("maintenance", 1)._replace(jobs=with_jobs(job_page(*map(str, range(MAX_ROWS + 1)))).jobs)
+    status = diagnose(replies, NOW).limited(10)
+    assert (status.omitted, status.items[10].name) == (MAX_ROWS - 9, "web")

@@ -266,6 +266,16 @@ def test_team_expands_to_policies_that_equal_their_export(site: Site) -> None:
     assert "overlap" in site.apply("[team.shop-eu]", status=2)
 
 
+def test_team_may_write_its_jobs_only_with_the_option(site: Site) -> None:
+    token = '[token.shop]\npolicies = ["team-shop"]\n'
+    site.apply(f"[team.shop]\n{token}")
+    site.as_token("shop")("kv", "put", ".jobs/shop/a", "1", status=4)
+    assert ".jobs/shop/" in site.apply(f"[team.shop]\njobs = true\n{token}")
+    assert site.apply(site.export(), "--prune") == "no changes\n"
+    site.as_token("shop")("kv", "put", ".jobs/shop/a", "1")
+    site.as_token("shop")("kv", "put", ".jobs/shopping/a", "1", status=4)
+
+
 def test_invalid_file_is_refused_with_its_name(site: Site) -> None:
     for text, cause in (
         (" ", "is empty"),

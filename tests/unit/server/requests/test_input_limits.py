@@ -13,6 +13,7 @@ from coordd.messages import client as wire
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
+from coordd.messages.acl import AclSetPolicy, AclSetToken
 from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
@@ -184,3 +185,22 @@ def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(single: RequestH
     for command in (deletion, c.Transaction((c.Step(change=deletion),))):
         assert answer_of(single.request(write(command)))[0] == "invalid"
     assert single.last_index == before
+
+
+LONG = "x" * 100_000
+
+
+@pytest.mark.parametrize(
+    ("command", "field"),
+    [
+        (c.CreateSession("s", "", name=LONG), "'name' of CreateSession"),
+        (c.Register("n1", "", checks=(c.CheckDefinition("up", "up", notes=LONG),)), "'notes' of CheckDefinition"),
+        (c.Register("n1", "", meta={"a": LONG}), "'meta' of Register"),
+        (c.Register("n1", "", services=(c.ServiceDefinition("a", "a", (LONG,)),)), "'tags' of ServiceDefinition"),
+        (AclSetToken("t", bytes(32), LONG), "'description' of AclSetToken"),
+        (AclSetPolicy("p", "p", LONG + "y", description=LONG), "'description' of AclSetPolicy"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_refusal_of_a_long_string_names_its_field(single: RequestHarness, command: c.Command, field: str) -> None:
+    assert send(single, command)[1].startswith(f"the field {field} is too long")

@@ -53,3 +53,17 @@ async def test_other_objects_are_not_read(acl_api: AclApi, monkeypatch: pytest.M
     for path in (f"token/{accessor}", f"role/{role['ID']}", f"policy/{policy['ID']}"):
         assert (await acl_api.as_root("DELETE", f"/v1/acl/{path}")).json is True
     assert max(sizes) > OTHERS if is_old else max(sizes) == 1
+
+
+@pytest.mark.parametrize(("kind", "field"), [("token", "Policies"), ("token", "Roles"), ("role", "Policies")])
+async def test_links_are_counted_before_they_are_looked_up(acl_api: AclApi, kind: str, field: str) -> None:
+    links = [{"Name": f"missing-{number}"} for number in range(65)]
+    response = await acl_api.as_root("PUT", f"/v1/acl/{kind}", {"Name": "a", field: links})
+    assert (response.status, f"at most 64 {field.lower()}" in response.body.decode()) == (400, True), response.body
+
+
+async def test_repeated_and_built_in_policies_are_not_counted(acl_api: AclApi) -> None:
+    policies = [await acl_api.create("/v1/acl/policy", Name=f"p{number}") for number in range(64)]
+    links = [{field: policy[field]} for policy in policies for field in ("ID", "Name", "Name")]
+    token = await acl_api.create("/v1/acl/token", Policies=[*links, {"Name": "builtin/global-read-only"}])
+    assert len(token["Policies"]) == 65
