@@ -202,7 +202,7 @@ def test_notes_never_displace_a_problem() -> None:
 @pytest.mark.parametrize(
     ("fields", "cause"),
     [
-        ({"error": "from an earlier period"}, "no process has attempted it"),
+        ({"error": "from an earlier period"}, "no attempt has been made"),
         ({"attempts": 1, "error": "OSError: `x`"}, "OSError: 'x'"),
         ({"attempts": 2, "error": "earlier", "started_at": NOW}, "its last attempt on h1:7 was interrupted"),
         ({"attempts": 2, "session": "s"}, "running on h1:7"),
