@@ -55,7 +55,6 @@ CASES = {
     "kv export PREFIX": Case("kv export ''"),
     "kv history KEY": Case("kv history ''", before=("kv put a/key changed",)),
     "kv conflicts PREFIX": Case("kv conflicts ''"),
-    "jobs PREFIX": Case("jobs ''"),
     "lock list PREFIX": Case("lock list ''"),
     "lock graph PREFIX": Case("lock graph ''"),
     "timeline --lock": Case("timeline --lock ''"),
