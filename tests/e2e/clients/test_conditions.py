@@ -119,7 +119,7 @@ async def fork(open_subject: Open, t: Trial) -> None:
     await t.client.kv_get(t.name)
     subject = await open_subject(t)
     follows = open_subject in CACHES and not t.variant.is_async
-    if follows:  # a lock makes even an `HttpClient` unusable in the child
+    if follows:  # the parent's lock must not affect the child's cache
         await t.stack.enter_async_context(t.client.lock(t.name, ttl=3600))
     result = run_in_child(partial(use_in_child, subject, follows=follows))
     await write_data(t, 2)

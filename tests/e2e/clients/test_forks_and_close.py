@@ -27,7 +27,7 @@ REQUESTS_IN_A_CHILD = {
     ("unused", "C"): ("refused", "works", "works", "works"),
     ("used", "Python"): ("refused", "works", "works", "works"),
     ("used", "C"): ("refused", "works", "works", "works"),
-    ("holds a lock", "Python"): ("refused", "works", "refused", "works"),
+    ("holds a lock", "Python"): ("refused", "works", "works", "works"),
     ("holds a lock", "C"): ("refused", "works", "works", "works"),
     ("open loop", "Python"): (None, "refused", None, "refused"),
     ("open loop", "C"): (None, "refused", None, "refused"),

@@ -146,7 +146,7 @@ def test_exit_of_a_forked_child_keeps_an_ephemeral_key(agent: LocalAgent, name: 
     assert run_program(kind, agent, name, main) == ["7", "True"]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "HttpClient"])
 def test_child_of_a_holder_cannot_use_the_inherited_client(agent: LocalAgent, name: str, kind: str) -> None:
     main = """
     async def main():
@@ -156,6 +156,36 @@ def test_child_of_a_holder_cannot_use_the_inherited_client(agent: LocalAgent, na
             await report_holder(lock)
     """
     assert run_program(kind, agent, name, main) == ["TransportError", "TransportError", "True"]
+
+
+def test_child_of_an_http_client_takes_its_own_locks_and_cannot_change_the_parents(
+    agent: LocalAgent, name: str
+) -> None:
+    main = """
+    def take_own():
+        with client.lock(name + "-own", ttl=3600):
+            print("own", flush=True)
+        print(client.renewer.is_idle, flush=True)
+
+    def main():
+        queue = WorkQueue(client, name + "-queue", ttl=3600)
+        queue.put("x")
+        shared = client.lock(name + "-shared", ttl=3600, shared=True)
+        with client.election(name, "parent", ttl=3600) as lock, shared, queue.take() as job:
+            before = client.kv_list(name)
+            in_child(take_own)
+            in_child(lock.release)
+            in_child(lock.downgrade)
+            in_child(shared.upgrade)
+            in_child(lambda: lock.proclaim("child"))
+            in_child(lambda: client.lock(name + "-joined", same_session_as=lock).acquire())
+            in_child(lambda: queue.put_back(job))
+            in_child(lambda: job.__exit__(None, None, None))
+            in_child(lambda: job.__exit__(ValueError, None, None))
+            print([pair for pair in client.kv_list(name) if "-own" not in pair.key] == list(before))
+            report_holder(lock)
+    """
+    assert run_program("HttpClient", agent, name, main) == ["own", "True", *["TransportError"] * 7, "True", "True"]
 
 
 def test_child_exits_if_another_thread_was_using_the_client_at_the_fork(agent: LocalAgent, name: str) -> None:

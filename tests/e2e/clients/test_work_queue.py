@@ -63,6 +63,15 @@ def test_job_that_always_fails_is_dead_lettered(client: Client) -> None:
     assert client.kv_keys("mails") == ()
 
 
+def test_one_worker_gets_the_oldest_job_first(client: Client) -> None:
+    queue, values = WorkQueue(client, "mails", ttl=TTL), [b"%d" % number for number in range(20)]
+    for value in values:
+        queue.put(value)
+    for value in values:
+        with queue.take(wait=0) as job:
+            assert job.value == value
+
+
 def test_interrupted_job_is_available_without_backoff(client: Client) -> None:
     queue = WorkQueue(client, "mails", ttl=TTL, backoff=300)
     queue.put("to Ann")

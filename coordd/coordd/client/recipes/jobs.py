@@ -5,8 +5,8 @@ The queue `mail` has one key for each job, with the job's value:
     mail/01766400000000000000-5f3a9c1e     put at this time (ns since 1970), with a random id
     mail/01766400300000000000-rf3a9c1e     has failed, and is to be tried again at this time
 
-A job that fails gets a new key. The time in it is that of the next try, the id begins with `r`, and
-the key's flags hold the number of failures.
+A job that fails, or whose worker has died, gets a new key. The time in it is that of the next try, the
+id begins with `r`, and the key's flags hold the number of failures.
 
 A worker that has a job holds the job's lock, which shows as the key JOB/.lock. All other keys below
 `mail/` belong to other users, such as those of another queue `mail/high`.
@@ -38,7 +38,7 @@ _NS = 1_000_000_000
 
 class Ready(NamedTuple):
     free: list[str]
-    """Keys of the jobs that can be taken now, roughly oldest first."""
+    """Keys of the jobs that can be taken now, oldest first."""
     next_s: float
     """Seconds until the next failed job is tried again, at most the longest pause."""
 

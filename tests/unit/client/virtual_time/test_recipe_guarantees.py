@@ -211,6 +211,87 @@ async def test_worker_skips_a_job_that_it_lost_while_taking_it(
             await taking
 
 
+async def die_in_job(cluster: UnitCluster, tries: int) -> tuple[bytes, int]:
+    """Take a job, and let its session expire. Return the job's value and its earlier failures."""
+    worker = cluster.client()
+    job = await AsyncWorkQueue(worker, "mails", ttl=TTL, tries=tries, backoff=300).take(wait=0)
+    worker.close()
+    await asyncio.sleep(4 * TTL)
+    return job.value, job.failures
+
+
+@pytest.mark.parametrize("tries", [1, 2, 10])
+async def test_job_that_kills_its_workers_is_dead_lettered(
+    cluster: UnitCluster, other: AsyncClient, tries: int
+) -> None:
+    """The servers remember only eight past holders of a lock."""
+    queue = AsyncWorkQueue(other, "mails", tries=tries)
+    await queue.put("poison")
+    assert [await die_in_job(cluster, tries) for _ in range(tries)] == [(b"poison", count) for count in range(tries)]
+    with pytest.raises(NoJobError):
+        await queue.take(wait=0)
+    async with await queue.failed.take(wait=0) as job:
+        assert (job.value, job.failures) == (b"poison", 0)
+    assert await other.kv_keys("mails") == ()
+
+
+async def test_job_that_kills_its_worker_does_not_block_later_jobs(cluster: UnitCluster, other: AsyncClient) -> None:
+    queue = AsyncWorkQueue(other, "mails")
+    for value in ("poison", "next"):
+        await queue.put(value)
+    assert [await die_in_job(cluster, 100) for _ in range(3)] == [(b"poison", 0), (b"next", 0), (b"poison", 1)]
+
+
+async def test_deaths_of_workers_that_count_none_are_counted(cluster: UnitCluster, other: AsyncClient) -> None:
+    """A worker of 0.10 only locks the job."""
+    queue = AsyncWorkQueue(other, "mails")
+    await queue.put("poison")
+    (key,) = await other.kv_keys("mails/")
+    for dies in (True, False, True):
+        worker = cluster.client()
+        await (lock := worker.lock(key, ttl=TTL)).acquire()
+        if not dies:
+            await lock.release()
+        worker.close()
+    async with await queue.take(wait=60) as job:
+        assert job.failures == 2
+
+
+async def test_job_that_cannot_be_moved_after_a_death_is_delivered(
+    cluster: UnitCluster, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*_: object) -> None:
+        raise InvalidError("the cluster is full")
+
+    queue = AsyncWorkQueue(client, "mails")
+    await queue.put("x")
+    await die_in_job(cluster, 100)
+    monkeypatch.setattr(queue, "_move", refuse)
+    async with await queue.take(wait=0) as job:
+        assert (job.value, job.failures) == (b"x", 1)
+
+
+async def test_many_workers_rarely_collide(cluster: UnitCluster, client: AsyncClient, other: AsyncClient) -> None:
+    async def work() -> None:
+        queue = AsyncWorkQueue(client, "mails")
+        with suppress(NoJobError):
+            while True:
+                async with await queue.take(wait=0):
+                    pass
+
+    def count(body: Any, forward: Forward) -> Any:
+        attempts.extend([body] * isinstance(command_decoder.decode(body.command), AcquireLocks))
+        return forward(body)
+
+    attempts: list[Write] = []
+    for _ in range(200):
+        await AsyncWorkQueue(other, "mails").put("x")
+    cluster.proxy.intercept(Write, count)
+    await asyncio.gather(*(work() for _ in range(8)))
+    assert await other.kv_keys("mails/") == ()
+    assert 200 <= len(attempts) < 400
+
+
 async def test_job_whose_dead_letter_is_denied_is_postponed(
     cluster: UnitCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
