@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncHttpClient, HttpClient, KvGet, Tls, request_types
-from coordd.errors import TransportError
+from coordd.errors import ConfigError, TransportError
 from tests.support.waiting import TIMEOUT_S
 
 
@@ -78,3 +78,9 @@ def test_closed_client_still_starts_requests() -> None:
         (client := HttpClient(address, timeout=TIMEOUT_S)).close()
         with closing(client), pytest.raises(TransportError, match="404"):
             client.start(request_types.read(KvGet("a"))).result()
+
+
+@pytest.mark.parametrize("unset", [None, ""])
+def test_unset_value_does_not_disable_the_check_of_certificates(unset: Any) -> None:
+    with pytest.raises(ConfigError, match="verify must be True or False"):
+        Tls(verify=unset)

@@ -36,7 +36,7 @@ async def test_named_ports_are_registered(monkeypatch: pytest.MonkeyPatch) -> No
             AsyncService(client, "web", ports={"a=b": 80})
 
 
-@pytest.mark.parametrize("http", ["health", "http://host/health", "/a b", "/a\r\nb", "/a#b", "/\0", True, None])
+@pytest.mark.parametrize("http", ["health", "http://host/health", "/a b", "/a\r\nb", "/a#b", "/\0", True, ""])
 async def test_invalid_http_check_is_refused(http: Any) -> None:
     async with AsyncHttpClient("unused") as client:
         with pytest.raises(InvalidError, match=r"^invalid http|^http must be a str"):
