@@ -54,6 +54,14 @@ def test_python_page_has_an_entry_for_every_type_that_it_names() -> None:
     assert named - {*entries, *twins, *standard, *typing.__all__} == set()
 
 
+def test_python_page_begins_with_the_names_that_the_guides_use() -> None:
+    page = python.page()
+    links = dict(re.findall(r"\[`(\w+)`\]\(#(\w+)\)", page.split("\n## ")[1]))
+    assert {"connect", "AsyncKvCache", "WorkQueue", "Transport", "LockTakenError", "Cluster"} <= links.keys()
+    assert len(links) <= 60, "the section is no longer a short list"
+    assert set(links.values()) <= {re.sub(r"\W", "", title.lower()) for title in re.findall(r"(?m)^#+ (.*)", page)}
+
+
 def test_python_page_describes_every_function_and_method() -> None:
     assert re.findall(r"^(?:- )?`([a-z]\w*\(.*)`\n(?!  |\n[^#])", python_page(), re.MULTILINE) == []
 

@@ -33,6 +33,7 @@ MEMBERS = {
     "HttpClient": "__init__ connected close subscribe",
     "Info": "figures peers",
     "Job": "lock failures",
+    "JobRun": "scheduled_at last_success",
     "KeyVersion": """
         key index time action accessor author value flags others status existed previous previous_flags
         was_ephemeral modify_index is_held
@@ -60,6 +61,7 @@ MEMBERS = {
     "Look": "thing name id prefix value optional",
     "NodeInfo": "node address node_id meta tagged_addresses create_index modify_index later",
     "PeerInfo": "id role match contact_ms level priority",
+    "PeriodicJob": "__init__ name error start close",
     "RateLimit": "__init__ error wait",
     "ReadResult": "index value age_ms known_leader filtered",
     "Register": """
