@@ -34,7 +34,8 @@ def write_typed_programs(directory: Path) -> int:
     """Write the examples and `typed_program.py` for a type checker, and return the number of files."""
     programs = typed_programs()
     for name, code in programs.items():
-        (directory / f"{name}.py").write_text(code, encoding="utf-8")
+        module = re.match(r"# (\w+)\.py\n", code)  # another example may import it
+        (directory / f"{module[1] if module else name}.py").write_text(code, encoding="utf-8")
     shutil.copy(Path(__file__).with_name("typed_program.py"), directory)
     return len(programs) + 1
 

@@ -12,7 +12,7 @@ from coordd.testing import Cluster
 from tests.e2e.clients.programs import documented_programs, typed_programs, with_long_timeouts, write_typed_programs
 from tests.support.waiting import TIMEOUT_S
 
-NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(", "run_every(", "Transport(")
+NOT_STANDALONE = ("pytest_plugins", "import web", "sys.argv", "Shards(", "Service(", "run_every(", "Transport(")
 """Marks fragments, and programs that need peers. test_recipes.py and test_ephemeral.py run the latter."""
 FOLLOWS = "client.changes("
 """Marks a program that follows changes until it is killed."""

@@ -381,8 +381,9 @@ def test_preloaded_worker_has_locks_and_caches(
 def test_wsgi_example_registers_until_it_exits(
     deployment: Deployment, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    (source,) = re.findall(r"```python\n(import atexit.*?)```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
-    with gunicorn(environment, tmp_path, source.replace('"web', '"app-web')) as port:
+    modules = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", (ROOT / "docs/python.md").read_text(), re.DOTALL))
+    (tmp_path / "web.py").write_text(modules["web"].replace('"web', '"app-web'))
+    with gunicorn(environment, tmp_path, modules["wsgi"]) as port:
         wait_for(lambda: deployment.admin.instances("app-web"), "the registration")
         deployment.admin.kv_put("app-web/limit", "2")
         wait_for(lambda: get(port) == {"limit": "2"}, "the setting")
