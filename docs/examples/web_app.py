@@ -25,7 +25,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
 
     async with (
         connect_async() as client,
-        AsyncKvCache(client, f"{NAME}/settings/", parse=nested(Settings.model_validate), wait=10) as settings,
+        AsyncKvCache(client, f"{NAME}/settings/", parse=nested(Settings.model_validate), wait=20) as settings,
         httpx.AsyncClient(mounts={"all://*.coord": AsyncTransport(client)}) as http,
         AsyncPeriodicJob(client, f"{NAME}/report", 60, report),
         AsyncService(client, NAME, port=PORT, http="/health", wait_for_agent=False),

@@ -88,7 +88,7 @@ class App:
         environment |= {"COORD_HTTP": self.agent.http, "COORD_TOKEN_FILE": str(token), "HOME": "/nonexistent"}
         environment |= {"SERVICE": name, "UPSTREAM": upstream, "PORT": str(self.port)}
         token.with_name("web_app.py").write_text(
-            EXAMPLE.read_text().replace('/report", 60,', '/report", 2,').replace("wait=10", "wait=600")
+            EXAMPLE.read_text().replace('/report", 60,', '/report", 2,').replace("wait=20", "wait=600")
         )
         command = [
             *(AS_NOBODY if os.geteuid() == 0 else ()),
