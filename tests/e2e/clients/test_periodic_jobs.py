@@ -103,6 +103,24 @@ with PeriodicJob(client, "report", {FOREVER_S}, work, ttl=3600) as job:
     may_end.set()
 assert os.wait() == (child, 0)
 """
+EXIT_IN_LOOP = f"""
+import asyncio, os, signal, sys, time
+from coordd.client import AsyncPeriodicJob, connect_async
+
+def work(run):
+    time.sleep(1)  # until the loop is idle
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(9)
+    run.check()
+    print("held")
+
+async def serve():
+    async with connect_async(sys.argv[1]) as client, AsyncPeriodicJob(client, "report", {FOREVER_S}, work, ttl=8):
+        await asyncio.Event().wait()
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+asyncio.run(serve())
+"""
 
 
 class Worker:
@@ -232,6 +250,12 @@ async def test_cancelled_thread_keeps_the_lock_until_it_returns(agent: LocalAgen
             may_end.set()
         await asyncio.wait([task])
     assert (task.cancelled(), queue_of(admin), admin.kv_get("report/.done")) == (True, (0, 0), None)
+
+
+@pytest.mark.parametrize("transport", ["http", "socket"])
+def test_thread_keeps_the_lock_while_the_loop_cancels_all_tasks(agent: LocalAgent, transport: str) -> None:
+    command = [sys.executable, "-c", EXIT_IN_LOOP, address_of(agent, transport)]
+    assert subprocess.check_output(command, timeout=TIMEOUT_S) == b"held\n"
 
 
 async def test_blocking_jobs_do_not_wait_for_the_threads_of_the_loop(agent: LocalAgent) -> None:
