@@ -1,6 +1,7 @@
 """The situations of a periodic job, on virtual time. `tests/e2e/clients/test_periodic_jobs.py` has real processes."""
 
 import asyncio
+import json
 import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -10,6 +11,8 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient, AsyncJobRun, AsyncPeriodicJob, run_every
+from coordd.client.recipes import runs
+from coordd.client.recipes.periods import Period
 from coordd.errors import DeniedError, InvalidError, NoLeaderError
 from coordd.messages import jobs
 from coordd.messages.command import KvPut
@@ -123,6 +126,19 @@ async def test_changed_schedule_waits_for_its_next_time(site: Site) -> None:
     await site.set_clock("02T12:00:00")
     await site.deploy_briefly("0 4 * * *")
     assert (site.runs, site.state) == ([], "ok")
+
+
+async def test_longer_period_is_not_overdue_because_short_ones_fill_the_record(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    await site.deploy_briefly(10)
+    last = site.status.last_success
+    ids = [Period(last - 10 * number, 0).run_id for number in reversed(range(runs.MAX_RUNS))]
+    await site.cluster.apply(KvPut("report/.done/turns", json.dumps(ids).encode()))
+    await site.start(NIGHTLY)
+    await asyncio.sleep(100)
+    assert (len(site.runs), site.state, site.status.last_success) == (1, "ok", last)
+    assert (site.status.schedule, "clocks" in caplog.text) == (f"{NIGHTLY} UTC", False)
 
 
 async def test_failed_first_run_is_resumed_by_the_next_deployment(site: Site) -> None:
