@@ -21,7 +21,7 @@ PREFIX = "app-"
 """The application's token may use only names with this prefix."""
 POLICIES = {
     "app": {
-        "key_prefix": {PREFIX: "write"},
+        "key_prefix": {PREFIX: "write", f".jobs/{PREFIX}": "write"},
         "lock_prefix": {PREFIX: "write"},
         "service_prefix": {PREFIX: "write"},
         "node_prefix": {PREFIX: "write", "": "read"},

@@ -186,6 +186,49 @@ wait_for(lambda: exit_codes, "the job")
 assert exit_codes == [0]
 """
 
+JOB = f"""
+import gevent, os, signal, sys, time
+from tests.support.waiting import wait_for
+
+client, steps = connect(timeout={TIMEOUT_S}), []
+
+def job(work):
+    return PeriodicJob(client, f"app-{{os.getpid()}}", 10**10, work, ttl=3600)
+"""
+
+SIGNAL_IN_JOB = f"""
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+with job(lambda run: signal.raise_signal(signal.SIGTERM)):
+    time.sleep({TIMEOUT_S / 4})
+sys.exit("the signal was lost")
+"""
+
+TIMEOUT_IN_JOB = """
+def work(run):
+    steps.append(run.token)
+    with gevent.Timeout(0.01):
+        time.sleep(1)
+
+with job(work):
+    wait_for(lambda: len(steps) > 1, "the second attempt")
+"""
+
+FORK_DURING_JOB = """
+def work(run):
+    steps.append("first")
+    wait_for(lambda: "fork" in steps, "the fork")
+    steps.append("last")
+
+with job(work):
+    wait_for(lambda: steps, "the run")
+    child = os.fork()
+    steps.append("fork")
+    if not child:
+        time.sleep(1)
+        os._exit("last" in steps)
+assert (os.waitpid(child, 0)[1], steps[-1]) == (0, "last")
+"""
+
 SUBSCRIBING_APP = """
 import json
 values = []
@@ -327,6 +370,12 @@ def test_rate_limit_from_before_the_patch_serves_greenlets(environment: dict[str
 def test_signal_in_the_renewer_reaches_the_program_and_losses_are_still_reported(environment: dict[str, str]) -> None:
     with python(environment, "-c", PATCH + IMPORT + SIGNAL_IN_RENEWER) as program:
         assert program.wait(TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize("source", [SIGNAL_IN_JOB, TIMEOUT_IN_JOB, FORK_DURING_JOB], ids=["signal", "timeout", "fork"])
+def test_periodic_job_handles_an_interrupted_run(environment: dict[str, str], source: str) -> None:
+    with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + JOB + source) as program:
+        assert program.wait(2 * TIMEOUT_S) == 0
 
 
 @both_schemes
