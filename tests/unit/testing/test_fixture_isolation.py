@@ -144,6 +144,21 @@ def test_start_method_is_restored():
     assert multiprocessing.get_start_method() == "forkserver"
 """
 
+START_METHOD_TESTS = """
+import multiprocessing
+import pytest
+
+@pytest.fixture(scope="session", autouse=True)
+def use_fork():
+    multiprocessing.set_start_method("fork", force=True)
+
+def test_with_a_cluster(coordd_server):
+    assert multiprocessing.get_start_method() == "fork"
+
+def test_without_a_cluster():
+    assert multiprocessing.get_start_method() == "fork"
+"""
+
 CLIENT_TESTS = """
 import os
 import pytest
@@ -212,6 +227,10 @@ def test_client_from_before_the_plugin_is_refused_only_in_tests_with_a_cluster(t
 
 def test_worker_process_reaches_the_tests_cluster(tmp_path: Path) -> None:
     run_project(tmp_path, conftest=PLUGIN, test_it=WORKER_TESTS)
+
+
+def test_start_method_that_a_fixture_sets_is_kept(tmp_path: Path) -> None:
+    run_project(tmp_path, conftest=PLUGIN, test_it=START_METHOD_TESTS)
 
 
 def test_connect_gives_an_http_client_that_works_in_later_tests(tmp_path: Path) -> None:
