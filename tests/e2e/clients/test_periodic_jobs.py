@@ -23,6 +23,7 @@ from coordd.client import (
     run_every,
     run_once_async,
 )
+from coordd.errors import LockLostError
 from coordd.messages import jobs
 from coordd.messages.query import ListLocks
 from coordd.testing import Cluster, LocalAgent
@@ -111,8 +112,7 @@ def work(run):
     time.sleep(1)  # until the loop is idle
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(9)
-    run.check()
-    print("held")
+    print("held" if run.left else "lost")
 
 async def serve():
     async with connect_async(sys.argv[1]) as client, AsyncPeriodicJob(client, "report", {FOREVER_S}, work, ttl=8):
@@ -256,6 +256,26 @@ async def test_cancelled_thread_keeps_the_lock_until_it_returns(agent: LocalAgen
 def test_thread_keeps_the_lock_while_the_loop_cancels_all_tasks(agent: LocalAgent, transport: str) -> None:
     command = [sys.executable, "-c", EXIT_IN_LOOP, address_of(agent, transport)]
     assert subprocess.check_output(command, timeout=TIMEOUT_S) == b"held\n"
+
+
+@pytest.mark.parametrize("transport", ["http", "socket"])
+async def test_client_outlasts_a_cancelled_thread_that_nobody_awaits(agent: LocalAgent, transport: str) -> None:
+    begun, steps = threading.Event(), []
+
+    def lead(election: Any) -> None:
+        begun.set()
+        wait_for(election.lost.is_set, "the cancellation")
+        with pytest.raises(LockLostError, match="was cancelled"):
+            election.check()
+        steps.append(asyncio.run_coroutine_threadsafe(client.kv_put("a", "b", fence=election.fence), loop).result())
+
+    loop = asyncio.get_running_loop()
+    async with connect_async(address_of(agent, transport), timeout=TIMEOUT_S) as client:
+        task = asyncio.create_task(run_as_leader(client, "report", lead, ttl=3600))
+        await eventually(begun.is_set)
+        task.cancel()
+    await asyncio.wait([task])
+    assert (len(steps), task.cancelled()) == (1, True)
 
 
 async def test_blocking_jobs_do_not_wait_for_the_threads_of_the_loop(agent: LocalAgent) -> None:

@@ -202,9 +202,12 @@ def test_notes_never_displace_a_problem() -> None:
 @pytest.mark.parametrize(
     ("fields", "cause"),
     [
-        ({"error": "from an earlier period"}, "no attempt has been made"),
+        ({"error": "from an earlier period"}, "no attempt was recorded, so check the job's processes and their logs"),
         ({"attempts": 1, "error": "OSError: `x`"}, "OSError: 'x'"),
-        ({"attempts": 2, "error": "earlier", "started_at": NOW}, "its last attempt on h1:7 was interrupted"),
+        (
+            {"attempts": 2, "error": "earlier", "started_at": NOW},
+            "its last attempt on h1:7 was interrupted, or could not write the job's key",
+        ),
         ({"attempts": 2, "session": "s"}, "running on h1:7"),
     ],
 )

@@ -38,7 +38,7 @@ from coordd.client import request_types
 import app
 
 def refused():
-    return pytest.raises(TransportError, match=r"created at .*app.py:\\d+, before the test's cluster")
+    return pytest.raises(TransportError, match=r"created at .*app.py:\\d+ without the address")
 
 @pytest.mark.parametrize("kind", app.blocking)
 def test_blocking_client_is_refused(coordd, kind):
@@ -83,6 +83,15 @@ def test_client_of_the_default_address_is_refused(request):
     request.getfixturevalue("coordd_server")
     with refused():
         app.default.kv_get("flags/a")
+
+def test_new_client_of_the_default_address_is_refused(coordd_server, monkeypatch):
+    clients = [connect({"COORD_TOKEN": "x"})]
+    for name in ("COORD_SERVERS", "COORD_HTTP"):
+        monkeypatch.delenv(name)
+    for client in (*clients, connect()):
+        client._post = lambda *_: pytest.fail("a request was about to be sent")
+        with pytest.raises(TransportError, match="without the address of the test's cluster"):
+            client.kv_get("flags/a")
 
 def test_explicit_address_is_used(coordd_server):
     assert all(client.kv_get("flags/a") for client in app.explicit)

@@ -63,6 +63,11 @@ def test_tables_escape_and_shorten_an_error(cli: Cli, server: SmallCluster) -> N
     assert row.endswith("`coordctl kv delete '.jobs/a b'`")
 
 
+def test_table_omits_an_error_from_before_the_last_success(cli: Cli, server: SmallCluster) -> None:
+    server.seed(job("a", FUTURE, error="disk full"))
+    assert ("disk full" in cli.stdout("jobs"), "disk full" in cli.stdout("jobs", "-o", "json")) == (False, True)
+
+
 def test_malformed_keys_hide_no_job(cli: Cli, server: SmallCluster) -> None:
     names = [f"a/{number}" for number in range(len(MALFORMED))]
     for name, value in zip(names, MALFORMED, strict=True):

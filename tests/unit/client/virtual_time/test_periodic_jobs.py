@@ -128,6 +128,27 @@ async def test_changed_schedule_waits_for_its_next_time(site: Site) -> None:
     assert (site.runs, site.state) == ([], "ok")
 
 
+@pytest.mark.parametrize("schedule", [NIGHTLY, DAY_S])
+async def test_last_success_survives_a_change_to_a_longer_period(site: Site, schedule: str | int) -> None:
+    await site.deploy_briefly(10)
+    last = site.status.last_success
+    await site.deploy_briefly(schedule)
+    assert site.status.last_success == last
+    await site.set_clock("02T12:00:00")
+    await site.deploy_briefly(schedule)
+    assert {last_success for _, last_success in site.runs[1:]} == {"01 12:00:00"}
+
+
+async def test_changed_schedule_does_not_drop_a_failed_period(site: Site) -> None:
+    site.then = fail
+    await site.deploy_briefly(NIGHTLY)
+    await site.set_clock("02T12:00:00")
+    await site.deploy_briefly(NIGHTLY)
+    await asyncio.sleep(2)
+    await site.deploy_briefly("0 4 * * *")
+    assert (site.runs, site.state) == ([("02 03:00:00", None), ("02 04:00:00", None)], "overdue")
+
+
 async def test_longer_period_is_not_overdue_because_short_ones_fill_the_record(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:

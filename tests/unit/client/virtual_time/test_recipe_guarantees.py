@@ -220,7 +220,7 @@ async def die_in_job(cluster: UnitCluster, tries: int) -> tuple[bytes, int]:
     return job.value, job.failures
 
 
-@pytest.mark.parametrize("tries", [1, 2, 10])
+@pytest.mark.parametrize("tries", [2, 10])
 async def test_job_that_kills_its_workers_is_dead_lettered(
     cluster: UnitCluster, other: AsyncClient, tries: int
 ) -> None:
@@ -255,6 +255,15 @@ async def test_deaths_of_workers_that_count_none_are_counted(cluster: UnitCluste
         worker.close()
     async with await queue.take(wait=60) as job:
         assert job.failures == 2
+
+
+async def test_one_death_never_dead_letters_a_job(cluster: UnitCluster, client: AsyncClient) -> None:
+    """The worker may have lost its connection before the work began."""
+    queue = AsyncWorkQueue(client, "mails", tries=1)
+    await queue.put("x")
+    await die_in_job(cluster, 100)
+    async with await queue.take(wait=0) as job:
+        assert (job.value, job.failures) == (b"x", 1)
 
 
 async def test_job_that_cannot_be_moved_after_a_death_is_delivered(
