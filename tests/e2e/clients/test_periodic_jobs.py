@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -23,8 +24,10 @@ from coordd.client import (
     run_every,
     run_once_async,
 )
+from coordd.client.recipes import elections
 from coordd.errors import LockLostError
 from coordd.messages import jobs
+from coordd.messages.lock import ForceLockRelease
 from coordd.messages.query import ListLocks
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually, wait_for
@@ -276,6 +279,41 @@ async def test_client_outlasts_a_cancelled_thread_that_nobody_awaits(agent: Loca
         task.cancel()
     await asyncio.wait([task])
     assert (len(steps), task.cancelled()) == (1, True)
+
+
+async def test_cancelled_thread_resigns_without_a_warning(agent: LocalAgent, caplog: pytest.LogCaptureFixture) -> None:
+    begun = threading.Event()
+
+    def lead(election: Any) -> None:
+        begun.set()
+        wait_for(election.lost.is_set, "the cancellation")
+        election.check()
+
+    async with connect_async(agent.http, timeout=TIMEOUT_S) as client:
+        task = asyncio.create_task(run_as_leader(client, "report", lead, value="host 1"))
+        await eventually(begun.is_set)
+        task.cancel()
+        await asyncio.wait([task])
+    async with connect_async(agent.http, timeout=TIMEOUT_S) as client:
+        pair = await client.kv_get(elections.leader_query("report").key)
+    assert (task.cancelled(), bool(pair and pair.value), caplog.messages) == (True, False, [])
+
+
+async def test_thread_whose_lock_is_lost_keeps_the_error(agent: LocalAgent) -> None:
+    terms: list[Any] = []
+
+    def lead(election: Any) -> None:
+        terms.append(election)
+        if len(terms) == 1:
+            wait_for(election.lost.is_set, "the loss")
+            time.sleep(0.3)  # until the loss has cancelled the task
+
+    async with connect_async(agent.http, timeout=TIMEOUT_S) as client:
+        task = asyncio.create_task(run_as_leader(client, "deposed", lead, ttl=6))
+        await eventually(lambda: terms)
+        await client.write(ForceLockRelease("deposed", "a test"))
+        await task
+    assert "was lost" in str(terms[0].error)
 
 
 async def test_blocking_jobs_do_not_wait_for_the_threads_of_the_loop(agent: LocalAgent) -> None:
