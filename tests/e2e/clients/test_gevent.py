@@ -186,6 +186,49 @@ wait_for(lambda: exit_codes, "the job")
 assert exit_codes == [0]
 """
 
+JOB = f"""
+import gevent, os, signal, sys, time
+from tests.support.waiting import wait_for
+
+client, steps = connect(timeout={TIMEOUT_S}), []
+
+def job(work):
+    return PeriodicJob(client, f"app-{{os.getpid()}}", 10**10, work, ttl=3600)
+"""
+
+SIGNAL_IN_JOB = f"""
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+with job(lambda run: signal.raise_signal(signal.SIGTERM)):
+    time.sleep({TIMEOUT_S / 4})
+sys.exit("the signal was lost")
+"""
+
+TIMEOUT_IN_JOB = """
+def work(run):
+    steps.append(run.token)
+    with gevent.Timeout(0.01):
+        time.sleep(1)
+
+with job(work):
+    wait_for(lambda: len(steps) > 1, "the second attempt")
+"""
+
+FORK_DURING_JOB = """
+def work(run):
+    steps.append("first")
+    wait_for(lambda: "fork" in steps, "the fork")
+    steps.append("last")
+
+with job(work):
+    wait_for(lambda: steps, "the run")
+    child = os.fork()
+    steps.append("fork")
+    if not child:
+        time.sleep(1)
+        os._exit("last" in steps)
+assert (os.waitpid(child, 0)[1], steps[-1]) == (0, "last")
+"""
+
 SUBSCRIBING_APP = """
 import json
 values = []
@@ -329,6 +372,12 @@ def test_signal_in_the_renewer_reaches_the_program_and_losses_are_still_reported
         assert program.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.parametrize("source", [SIGNAL_IN_JOB, TIMEOUT_IN_JOB, FORK_DURING_JOB], ids=["signal", "timeout", "fork"])
+def test_periodic_job_handles_an_interrupted_run(environment: dict[str, str], source: str) -> None:
+    with python(environment | {"GEVENT_RESOLVER": "block"}, "-c", PATCH + IMPORT + JOB + source) as program:
+        assert program.wait(2 * TIMEOUT_S) == 0
+
+
 @both_schemes
 def test_forked_child_continues_only_subscriptions(
     environment: dict[str, str], capfd: pytest.CaptureFixture[str]
@@ -381,8 +430,9 @@ def test_preloaded_worker_has_locks_and_caches(
 def test_wsgi_example_registers_until_it_exits(
     deployment: Deployment, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    (source,) = re.findall(r"```python\n(import atexit.*?)```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
-    with gunicorn(environment, tmp_path, source.replace('"web', '"app-web')) as port:
+    modules = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", (ROOT / "docs/python.md").read_text(), re.DOTALL))
+    (tmp_path / "web.py").write_text(modules["web"].replace('"web', '"app-web'))
+    with gunicorn(environment, tmp_path, modules["wsgi"]) as port:
         wait_for(lambda: deployment.admin.instances("app-web"), "the registration")
         deployment.admin.kv_put("app-web/limit", "2")
         wait_for(lambda: get(port) == {"limit": "2"}, "the setting")
