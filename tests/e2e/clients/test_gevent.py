@@ -217,6 +217,7 @@ FORK_DURING_JOB = """
 def work(run):
     steps.append("first")
     wait_for(lambda: "fork" in steps, "the fork")
+    time.sleep(0.01)  # the child's copy may first return from a wait that was over at the fork
     steps.append("last")
 
 with job(work):
