@@ -55,7 +55,7 @@ def test_synced_document_is_read_back(document: dict[str, Any], suffix: str) -> 
 
 
 @pytest.mark.parametrize("text", ["", "[::1]:80", "[INFO] %s", "[1] a", "[NaN]", " [1]", '{"a": 1}', "null", "[\udcff"])
-def test_text_that_is_no_json_array_stays_a_string(text: str) -> None:
+def test_text_that_is_not_a_json_array_stays_a_string(text: str) -> None:
     assert parsed(nested(dict), {"a": text}) == {"a": text}
 
 

@@ -93,7 +93,7 @@ def _check_texts(message: msgspec.Struct) -> None:
 
 
 def _field_with(text: str, values: Iterable[Any]) -> str:
-    """Name the field that holds a string, by itself or in a list or map."""
+    """Name the field that holds a string, directly or in a list or map."""
     for value in values:
         for name in getattr(value, "__struct_fields__", ()):
             field = getattr(value, name)
