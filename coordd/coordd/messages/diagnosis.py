@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 _MIB = 1024 * 1024
+DISK_FULL = "disk full"
 BACKUP_OVERDUE_S = 26 * 3600
 """The threshold of the alert CoorddBackupOverdue."""
 
@@ -15,7 +16,7 @@ def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> l
     problems = []
     if figures.get("disk_full"):
         needed = f"{lacks / _MIB:.1f} MiB more are free" if lacks else "some space is free"
-        problems.append(f"{name}: disk full, writes are refused there until {needed}")
+        problems.append(f"{name}: {DISK_FULL}, writes are refused there until {needed}")
     if figures.get("identity_conflict"):
         problems.append(
             f"{name}: two hosts have used its identity, with copies of one data directory, and the leader ignores the one"

@@ -38,7 +38,7 @@ from coordd.messages.query import Checks, ListChecks
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.disks.unprivileged import as_nobody, data_disk, fill
 from tests.e2e.etcd_agent import EtcdAgent
-from tests.support.agents import AgentProcess, coordctl_output, run_coordctl
+from tests.support.agents import AgentProcess, coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import BALLAST, free, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -126,6 +126,7 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
         for server in cluster.servers:
             for consistency in CONSISTENCIES:
                 assert read(cluster, server, consistency) == b"value"
+        wait_for(lambda: "prefixes of keys: putter-" in coordctl(cluster, "status").stdout, "the largest prefixes")
         for path in ballast:
             path.unlink()
         cluster.wait_until_caught_up()

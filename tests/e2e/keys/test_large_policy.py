@@ -56,7 +56,11 @@ def test_policy_written_over_http_restricts_a_token(cluster: ServerCluster, tmp_
         for path in ("/v1/kv/teams/?recurse", "/v1/kv/teams/?recurse&index=1&wait=10s"):
             assert [pair["Key"] for pair in ask(agent, secret, "GET", path)[1]] == [ALLOWED]
         write = {"KV": {"Verb": "set", "Key": ALLOWED, "Value": base64.b64encode(b"2").decode()}}
-        status, done = ask(agent, secret, "PUT", "/v1/txn", [write, {"KV": {"Verb": "get-tree", "Key": "teams/"}}])
+        steps = [write, {"KV": {"Verb": "get-tree", "Key": "teams/"}}]
+        for _ in range(5):  # an election loses the results of a transaction with a filtered read
+            status, done = ask(agent, secret, "PUT", "/v1/txn", steps)
+            if status != 500:
+                break
         assert status == 200, done
         assert [result["KV"]["Key"] for result in done["Results"]] == [ALLOWED, ALLOWED]
         wait_for(lambda: ask(agent, secret, "GET", "/v1/agent/self")[0] == 200, "the agent to accept the token")

@@ -25,8 +25,8 @@ def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
         yield cluster
 
 
-def status(cluster: ServerCluster, agent: AgentProcess, path: str) -> tuple[int, Rows]:
-    arguments = ("status", "-o", "json")
+def status(cluster: ServerCluster, agent: AgentProcess, path: str, *options: str) -> tuple[int, Rows]:
+    arguments = ("status", "-o", "json", *options)
     if path == "http":
         environment = cluster.environment | {"COORD_SERVERS": "", "COORD_HTTP": agent.http}
         done = fork_server.run("coordctl", arguments, environment, timeout=2 * TIMEOUT_S)
@@ -68,6 +68,12 @@ def test_five_faults_and_their_repair(cluster: ServerCluster) -> None:
         problems = [("server", dead.name), ("service", "worker"), ("service", "api"), ("agent", "h1")]
         notes = {("note", "node", "h2"), ("note", "service", "web"), BACKUP}
         wait_for_status(cluster, h1, 12, {("problem", *row) for row in problems} | notes)
+        for path in PATHS:
+            assert status(cluster, h1, path, "--kind", "node", "--kind", "backup") == (
+                0,
+                notes - {("note", "service", "web")},
+            )
+            assert status(cluster, h1, path, "--team", "worker") == (12, {("problem", "service", "worker")})
         print(table := coordctl(cluster, "status").stdout)
         assert "no further voter may fail" in table
         assert "db.toml" not in table
@@ -93,6 +99,7 @@ def test_without_a_quorum_and_without_servers(cluster: ServerCluster) -> None:
             server.kill()
         rows = {("problem", "cluster", ""), ("problem", "server", "s1"), ("problem", "server", "s2"), BACKUP}
         wait_for_status(cluster, agent, 5, rows | {("problem", "service", "worker"), ("unknown", "cluster", "")})
+        assert [status(cluster, agent, path, "--team", "shop")[0] for path in PATHS] == [5, 5, 5]
         cluster.servers[2].kill()
         for path in PATHS:
             wait_for(lambda path=path: ("unknown", "service", "") in status(cluster, agent, path)[1], path)

@@ -33,6 +33,7 @@ def test_old_coordctl_reads_an_overdue_job_from_a_new_agent(tmp_path: Path) -> N
             )
             new = coordctl(cluster, "status", "-o", "json", agent=agent)
     assert (old.returncode, new.returncode) == (12, 12), old.stderr + new.stderr
+    assert [row["level"] for row in json.loads(new.stdout)["items"] if row["subkind"] == "quota"] == ["note"]
     for done, subkind in ((old, None), (new, "job")):
         (row,) = (row for row in json.loads(done.stdout)["items"] if row["name"] == "shop/export")
         assert (row["level"], row["kind"], row.get("subkind")) == ("problem", "service", subkind)

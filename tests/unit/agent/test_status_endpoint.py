@@ -41,6 +41,7 @@ async def test_team_sees_no_foreign_name_and_loses_its_shared_answer_with_its_to
             ("problem", "service", "shop"),
             ("problem", "agent", "shop-host"),
             *(("unknown", kind, "") for kind in ("server", "service", "backup")),
+            ("note", "service", ""),
         ]
         await cluster.client().write(AclDeleteToken(accessor_of("shop")))
         await asyncio.sleep(2)

@@ -7,12 +7,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoLeaderError
 from coordd.messages import drain, reasons
 from coordd.messages.client import ClusterHealth, GroupHealth, Info, ReadResult, ServerInfo, Servers
 from coordd.messages.command import CheckDefinition
 from coordd.messages.jobs import JobStatus
+from coordd.messages.key_quotas import KeyQuota, KeyQuotas
 from coordd.messages.keyspace import KvPair
+from coordd.messages.largest_prefixes import LargestPrefixes
 from coordd.messages.node_check import AGENT_STOPPED, CONFLICT_CHECK, PROBLEM_CHECK, REFUSED_CHECK
 from coordd.messages.query import Checks, KvPairs, ServiceNames
 from coordd.messages.results import CheckInfo, LoopbackUse, Trouble, Troubles
@@ -77,7 +79,21 @@ def with_jobs(*pages: ReadResult | CoorddError) -> Replies:
     return cluster()._replace(jobs=scan)
 
 
+def quota(used_mib: float) -> Replies:
+    return cluster()._replace(
+        quotas=ReadResult(1, KeyQuotas((KeyQuota("shop/", 10 << 20, int(used_mib * 2**20), False),)))
+    )
+
+
 CASES = {
+    "quota with room": (quota(8.9), 0, ""),
+    "nearly full quota": (quota(9), 12, "problem cluster shop/"),
+    "unreadable quotas": (cluster()._replace(quotas=FAILED), 4, "unknown cluster"),
+    "quotas on a server of 0.10": (
+        cluster()._replace(quotas=InvalidError("unknown", reason=reasons.UNREADABLE_REQUEST)),
+        0,
+        "note cluster",
+    ),
     "no jobs": (with_jobs(job_page()), 0, ""),
     "overdue job": (with_jobs(job_page("a")), 12, "problem service a"),
     "job without a name": (with_jobs(job_page("")), 12, "problem service"),
@@ -86,7 +102,7 @@ CASES = {
     "hidden jobs and services": (
         with_jobs(DENIED)._replace(unhealthy=replace(unhealthy(), filtered=True)),
         4,
-        "unknown service",
+        "unknown service, note service",
     ),
     "outdated jobs": (with_jobs(replace(job_page("a"), age_ms=590_000)), 4, "unknown cluster"),
     "failed second page of jobs": (
@@ -220,3 +236,38 @@ def test_jobs_never_displace_a_service() -> None:
     replies = service("maintenance", 1)._replace(jobs=with_jobs(job_page(*map(str, range(MAX_ROWS + 1)))).jobs)
     status = diagnose(replies, NOW).limited(10)
     assert (status.omitted, status.items[10].name) == (MAX_ROWS - 9, "web")
+
+
+@pytest.mark.parametrize(
+    ("replies", "kinds", "code"),
+    [
+        (service("warning", 1), ["cluster", "server", "backup"], 0),
+        (service("warning", 1), ["server", "service"], 12),
+        (with_jobs(job_page("a")), ["service"], 0),
+        (with_jobs(job_page("a")), ["job"], 12),
+        (quota(10), ["cluster"], 0),
+        (quota(10), ["quota"], 12),
+        (cluster(leader="", down="bc"), ["backup"], 5),
+        (cluster()._replace(unhealthy=FAILED), ["node"], 4),
+        (cluster()._replace(unhealthy=FAILED), ["server"], 0),
+        (cluster()._replace(marks=replace(marks(), filtered=True)), ["agent"], 4),
+        (cluster()._replace(unhealthy=replace(unhealthy(), age_ms=6_000)), ["service"], 4),
+        (cluster()._replace(health=DENIED), ["cluster"], 4),
+        (cluster()._replace(health=DENIED), ["quota"], 4),
+        (cluster()._replace(health=DENIED), ["service"], 0),
+    ],
+)
+def test_kinds_hide_other_problems_but_not_their_own_gaps(replies: Replies, kinds: list[str], code: int) -> None:
+    assert exit_code(diagnose(replies, NOW, kinds)) == code
+
+
+def test_kinds_are_chosen_before_rows_are_omitted() -> None:
+    nodes = tuple(Trouble(f"h{number}", "critical") for number in range(MAX_ROWS + 1))
+    assert diagnose(cluster()._replace(unhealthy=unhealthy(nodes)), NOW, ["server"]).omitted == 0
+
+
+def test_full_disk_names_the_largest_prefixes() -> None:
+    largest = ReadResult(1, LargestPrefixes((("`shop`/", 3 << 20), ("", 1 << 19))))
+    disk, clock = diagnose(cluster(disk_full=True, clock_ahead_seconds=9)._replace(largest=largest), NOW).items[:2]
+    assert disk.text.endswith("prefixes of keys: 'shop'/ (3.0 MiB), keys without a prefix (0.5 MiB)")
+    assert "prefixes" not in clock.text

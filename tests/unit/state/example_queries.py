@@ -12,6 +12,7 @@ from coordd.messages import prepared_query as p
 from coordd.messages import query as q
 from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.event import ListEvents
+from coordd.messages.largest_prefixes import GetLargestPrefixes
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
 from coordd.messages.server_health import GetServerStatuses
 from coordd.messages.timeline import ListTimeline
@@ -61,13 +62,14 @@ QUERIES: dict[type, q.Query] = {
         q.ReadPart(()),
         key_versions.ListVersions("other/a"),
         key_versions.ListVersionedPrefixes(),
+        GetLargestPrefixes(),
     )
 }
 INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}
 ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
 KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
 QUERIES_WITH_PERMISSION = (
-    {q.KvGet, key_versions.ListVersions, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens}
+    {q.KvGet, key_versions.ListVersions, GetAutopilot, GetLargestPrefixes, GetUsage, q.ListPolicies, q.ListTokens}
     | KEYSPACE_QUERIES
     | ACL_QUERIES
 )

@@ -107,4 +107,4 @@ def test_partial_list_says_so_and_a_hidden_one_is_denied(cli: Cli, server: Small
     assert "filtered by ACLs" in shop("jobs")
     assert "filtered" not in shop("jobs", "shop/")
     shop("jobs", "pay/", status=4)
-    assert status_rows(shop) == [("problem", "shop/late")]
+    assert status_rows(shop) == [("problem", "shop/late"), ("note", "")]

@@ -23,6 +23,7 @@ from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.footprint import ALL_KEYS, Footprint
+from coordd.messages.largest_prefixes import GetLargestPrefixes
 from coordd.messages.prepared_query import (
     DeletePreparedQuery,
     FindPreparedQuery,
@@ -224,6 +225,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     FindPreparedQuery("template-7-name"),
     ListEvents(),
     ListEvents("event-7"),
+    Case(GetLargestPrefixes(), "it sums the sizes of all keys"),
     Case(GetUsage(), "it counts the distinct service names and the proxies"),
     mirror.ReadCopy("keys/7/", mirror.CopiedTo()),
     Case(mirror.ListCopies(), after=(_FOLLOW,)),
