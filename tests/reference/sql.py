@@ -34,6 +34,7 @@ SECTIONS = {
         "kv": "key",
         "key_versions": "[version](../key-versions.md) of a key",
         "versioned_prefixes": "prefix that keeps versions",
+        "key_quotas": "[storage quota](quotas.md), with its usage",
         "key_events": "recent change for watches, with the key as it was before",
     },
     "Catalog": {

@@ -1,14 +1,15 @@
-"""Renders the metrics with many series, by route or by service, in Prometheus' text format.
+"""Renders the metrics with many series, by route, service or prefix, in Prometheus' text format.
 
 The lines are formatted directly, because `prometheus_client` would block the event loop several
 times as long.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 
 from msgspec.structs import asdict
 
+from coordd.messages.key_quotas import KeyQuota
 from coordd.messages.results import HealthCounts
 from coordd_agent.metrics.api_requests import OTHER, RouteStats
 from coordd_agent.metrics.exposition import describe
@@ -27,6 +28,12 @@ def service_health(counts: HealthCounts, age_s: float) -> bytes:
         + _family("coordd", "services_omitted", [f" {counts.omitted}"])
         + _family("coordd", "service_health_age_seconds", [f" {age_s}"])
     )
+
+
+def quotas(rows: Sequence[KeyQuota]) -> bytes:
+    used = (f'{{prefix="{_escaped(row.prefix)}"}} {row.used_bytes}' for row in rows)
+    limits = (f'{{prefix="{_escaped(row.prefix)}"}} {row.max_bytes}' for row in rows)
+    return _family("coordd", "quota_used_bytes", used) + _family("coordd", "quota_max_bytes", limits)
 
 
 def api_requests(apis: Mapping[str, Mapping[str, RouteStats]]) -> bytes:

@@ -102,6 +102,7 @@ Register: node address node_id meta tagged_addresses services checks service_det
 RegisterClient: name
 ReleaseLocks: session names tokens queued_until
 RemoveGroup: name
+RemoveQuota: prefix
 RenewDatacenter: name cluster_id servers
 ResolveIntent: id prepared decided
 RestoreRows: id number data
@@ -114,6 +115,7 @@ SetAutopilot: settings cas admit
 SetDrain: node service_id reason if_reason
 SetHistory: keep_ms keep_bytes
 SetNodeStatus: term nodes
+SetQuota: prefix max_bytes
 SetServerStatus: server status
 Step: expect change look
 TemplatedPolicy: template name datacenters

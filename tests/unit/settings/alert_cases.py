@@ -75,6 +75,8 @@ def _requests(route: str, code: str, count: int, errors: int, ok: int = 0) -> di
 _PUT = "PUT+/v1/kv/{key}"
 HEALTHY = SERVERS | {
     **_requests("GET+/v1/kv/{key}", "404", 600, 0, ok=60_000),
+    "coordd_quota_used_bytes prefix=shop/": 89,
+    "coordd_quota_max_bytes prefix=shop/": 100,
     "up job=coordd-servers": 1,
     "up job=coordd-agent": 1,
     "up job=coordd-services": 1,
@@ -183,6 +185,7 @@ CASES = {
         on("cd", _FULL) | on("d", {"coordd_up": 1, "coordd_voter": 0}),
         ("CoorddDiskFull name=c", "CoorddDiskFull name=d"),
     ),
+    "quota-nearly-full": Case({"coordd_quota_used_bytes prefix=shop/": 90}, ("CoorddQuotaNearlyFull prefix",)),
     "expiry-postponed": Case(on("a", {"coordd_expiries_postponed": 2}), ("CoorddExpiryPostponed",)),
     "disk-slow": Case(on("b", {"coordd_disk_slow_seconds": 0.7}), ("CoorddDiskSlow name=b",)),
     "state-lost": Case(on("b", {"coordd_states_lost_total": _once(1)}), ("CoorddStateLost name=b",)),

@@ -8,7 +8,7 @@ import msgspec
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
-from coordd.messages import key_versions, levels
+from coordd.messages import key_quotas, key_versions, levels
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
 from coordd.messages.coordinate import Coordinate
@@ -79,6 +79,8 @@ def _catalog(base: c.Register) -> Iterator[c.Command]:
 
 def _field_changes() -> Iterator[c.Command]:
     yield from (c.RaiseFeatureLevel(1, levels.SUPPORTED), k.SetHistory(), key_versions.EnableVersions(""))
+    yield from (key_quotas.SetQuota("q/", 1 << 20), c.KvPut("q/a", b"1"), key_quotas.SetQuota("q/", 2 << 20))
+    yield from (c.KvDelete("q/a"), key_quotas.RemoveQuota("q/"))
     yield from _catalog(_NODE)
     proxy = c.ServiceDetails("web1", "connect-proxy", "web")
     addressed = msgspec.structs.replace(_SERVICE, address="10.1.0.9", meta={"env": "prod"})

@@ -6,7 +6,7 @@ examples of the other kinds from `with_examples`.
 
 from collections.abc import Collection, Iterable
 
-from coordd.messages import acl_query, groups, key_versions, keyspace, mirror, two_phase
+from coordd.messages import acl_query, groups, key_quotas, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -61,6 +61,7 @@ QUERIES: dict[type, q.Query] = {
         q.ReadPart(()),
         key_versions.ListVersions("other/a"),
         key_versions.ListVersionedPrefixes(),
+        key_quotas.ListQuotas(),
     )
 }
 INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}

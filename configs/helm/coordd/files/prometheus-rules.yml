@@ -292,6 +292,15 @@ groups:
           description: "{{ $value | humanize1024 }}B are free."
           runbook_url: docs/troubleshooting.md#a-full-disk
 
+      - alert: CoorddQuotaNearlyFull
+        expr: max without (instance) (coordd_quota_used_bytes / coordd_quota_max_bytes) >= 0.9
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The keys under {{ $labels.prefix }} use {{ $value | humanizePercentage }} of their quota"
+          description: "At the limit, writes that add data there are refused. Delete keys, or raise the quota."
+          runbook_url: docs/troubleshooting.md#a-storage-quota-is-exceeded
+
       - alert: CoorddDiskSlow
         expr: max without (instance) (coordd_disk_slow_seconds) > 0
         for: 5m

@@ -16,6 +16,8 @@ LOCK_KEY = "/.lock"
 """The suffix that Consul clients append to a lock's name to form its key."""
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 """The flags with which Consul's clients mark the key `NAME/.lock`."""
+SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
+"""How Consul's clients mark the keys of semaphores."""
 BY_KEY = "key"
 """Mode of a lock that was taken by its key or by a claim."""
 _IS_CLAIM = (

@@ -21,11 +21,11 @@ from coordd.messages.query import ListLocks, LockInfo, LockWaiter
 from coordd.state import pages
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import LOCKED_KEY
-from coordd.state.keys.kv import SEMAPHORE_FLAGS, is_locked, unsigned
+from coordd.state.keys.kv import is_locked, unsigned
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import owners
 from coordd.state.locks import wait_queue as lock_waits
-from coordd.state.locks.claims import LOCK_KEY
+from coordd.state.locks.claims import LOCK_KEY, SEMAPHORE_FLAGS
 from coordd.state.rows import Rows
 from coordd.state.schema import LockGrantRow, LockRow, WaiterRow
 

@@ -1,6 +1,6 @@
 """One example of every command and request body."""
 
-from coordd.messages import acl, acl_query, archive, groups, key_versions, keyspace, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, key_quotas, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
@@ -130,6 +130,8 @@ COMMANDS: dict[type, c.Command] = {
         key_versions.EnableVersions("other/"),
         key_versions.DisableVersions("other/"),
         key_versions.PurgeVersions("other/a"),
+        key_quotas.SetQuota("other/", 1 << 20),
+        key_quotas.RemoveQuota("other/"),
         c.ExpireKeys((("other/a", 1),)),
         c.SetDrain("n1", "web1", "new disk"),
     )

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from coordd.errors import DamagedError
-from coordd.messages import acl, acl_query, archive, groups, key_versions, keyspace, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, key_quotas, key_versions, keyspace, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.client import (
@@ -185,6 +185,7 @@ def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: t
         GetServerStatuses,
         key_versions.ListVersions,
         key_versions.ListVersionedPrefixes,
+        key_quotas.ListQuotas,
     }
     if kind not in empty | ACL_QUERIES:
         assert msgspec.structs.astuple(whole.value)[0] != ()

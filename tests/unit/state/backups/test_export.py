@@ -19,6 +19,7 @@ from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
 from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import MoveKeys
+from coordd.messages.key_quotas import SetQuota
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import AcquireLocks, LockUser, WantedLock
@@ -81,6 +82,7 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
     state.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
     state.time = state.machine.state_time
     state.done(EnableVersions("event"))
+    state.done(SetQuota("limited/", 1 << 20))
     state.machine._rows.version_epochs.put(VersionEpochRow(1, 1, 1, "", ""))  # a restore would empty other tables
     for command in EXTRA_COMMANDS:
         state.done(command)

@@ -14,7 +14,7 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.access.builtin import ETCD_USER
 from coordd.messages import acl as a
 from coordd.messages import acl_query as aq
-from coordd.messages import archive, client, datacenter, groups, key_versions, lock, mirror, two_phase
+from coordd.messages import archive, client, datacenter, groups, key_quotas, key_versions, lock, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
@@ -294,6 +294,8 @@ COMMANDS: list[c.Command | Case] = [
     key_versions.EnableVersions("leased/"),
     key_versions.DisableVersions("keys/"),
     key_versions.PurgeVersions("keys/7/deleted"),
+    key_quotas.SetQuota("keys/7/", 1 << 20),
+    Case(key_quotas.RemoveQuota("keys/"), after=(key_quotas.SetQuota("keys/", 1 << 20),)),
     c.BringPast(1, (Before(5, "node", "n0", "registered", "n0"),)),
     PutPreparedQuery(uuid(999), PreparedQuery("common", "new"), owner="token-7"),
     PutPreparedQuery("new", PreparedQuery("common", "new-", template=True)),
