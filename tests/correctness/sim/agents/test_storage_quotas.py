@@ -33,7 +33,7 @@ async def test_new_leader_finishes_the_count(
         pairs[key] += b"1"
     assert quota_on(cluster.leader).is_counting
     expected = KeyQuota("a/", 1 << 20, sum(quotas.size(*pair) for pair in pairs.items()), is_counting=False)
-    await eventually(lambda: all(quota_on(server) == expected for server in followers), timeout=120)
+    await eventually(lambda: all(quota_on(server) == expected for server in followers), timeout_s=120)
     with pytest.raises(InvalidError) as refused:
         await client.kv_put("a/more", b"")
     assert refused.value.reason == "QUOTA_EXCEEDED"

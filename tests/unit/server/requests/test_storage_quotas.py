@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.messages import levels, reasons
+from coordd.messages import levels
 from coordd.messages.client import Error
 from coordd.messages.command import KvDelete, KvPut
 from coordd.messages.key_quotas import KeyQuota, KeyQuotas, ListQuotas, RemoveQuota, SetQuota
@@ -26,7 +26,7 @@ def test_held_upgrade_keeps_quotas_out_of_the_log(tmp_path: Path) -> None:
         server.write_all(KvPut("a/1", b"1"))
         before = server.last_index
         for command in (SetQuota("a/", 1 << 20), RemoveQuota("a/")):
-            assert expect(Error, server.request(write(command))).reason == reasons.FEATURE_LEVEL_TOO_LOW
+            assert "feature level 19" in expect(Error, server.request(write(command))).text
         assert (server.last_index, listed(server)) == (before, ())
 
 
