@@ -26,7 +26,7 @@ async def full(etcd: EtcdApi) -> EtcdApi:
 )
 async def test_refusal_raises_no_alarm_and_no_revision(full: EtcdApi, method: str, fields: dict[str, Any]) -> None:
     before = await full.call("Range", key=b"a", range_end=b"c", keys_only=True)
-    with pytest.raises(EtcdError, match="^coordd: quota exceeded: 'a/' uses") as refused:
+    with pytest.raises(EtcdError, match=r"^coordd: quota exceeded: 'a/' uses") as refused:
         await full.call(method, **fields)
     assert refused.value.code == EXHAUSTED
     assert await full.call("Range", key=b"a", range_end=b"c", keys_only=True) == before

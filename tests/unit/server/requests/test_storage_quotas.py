@@ -19,7 +19,7 @@ def listed(server: RequestHarness) -> tuple[KeyQuota, ...]:
     return result_of(server.node.machine, KeyQuotas, ListQuotas()).quotas
 
 
-def test_held_upgrade_keeps_quotas_out_of_the_log(tmp_path: Path) -> None:
+def test_level_of_a_held_upgrade_keeps_quotas_out_of_the_log(tmp_path: Path) -> None:
     """The level stays, because the other servers don't announce theirs."""
     with closing(RequestHarness(tmp_path, 3, level=levels.KEY_QUOTAS - 1)) as server:
         server.become_leader()

@@ -73,6 +73,8 @@ EXEMPT = {
             "keys/commits.py:decide",
             "keys/commits.py:pause",
             "keys/intents.py:prepare",
+            "keys/quotas.py:require_restorable",
+            "keys/quotas.py:set_limit",
             "keys/versions/prefixes.py:enable",
             "locks/sessions.py:create",
             "services/prepared_queries.py:put",
