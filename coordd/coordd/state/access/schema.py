@@ -59,6 +59,12 @@ class TokenDetailsRow(NamedTuple):
     key: str = ""
 
 
+class LoginClaimsRow(NamedTuple):
+    accessor: str
+    claims: str
+    """JSON of `messages.acl.LoginClaims`."""
+
+
 class FormerSecretRow(NamedTuple):
     """A secret that an etcd user had before a password change (`former_secrets.py`)."""
 

@@ -14,7 +14,7 @@ import msgspec
 
 from coordd.access.rules import parse_rules
 from coordd.errors import InvalidError
-from coordd.messages.acl import BindType, NodeIdentity, ServiceIdentity, TemplatedPolicy
+from coordd.messages.acl import BindType, LoginClaims, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.archive import Portion
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.command import CheckStatus, FieldValue, SessionBehavior
@@ -59,6 +59,7 @@ READERS: Mapping[str, Mapping[str, Reader]] = {
     "key_changes": {"lost": lost_ranges},
     "key_versions": {"action": _one_of(Action)},
     "later_fields": {"fields": _json(dict[str, FieldValue])},
+    "login_claims": {"claims": _json(LoginClaims)},
     "nodes": {"meta": _MAP, "tagged_addresses": _MAP},
     "policies": {"rules": parse_rules},
     "policy_details": {"datacenters": _STRINGS},

@@ -1,0 +1,194 @@
+"""Applies the binding rules of declared auth methods to the logins that never expire. No I/O.
+
+Such a login stores its claims and its original grants. It keeps those original grants that a new login with
+the same claims would get, so a revert restores them, and no sync gives it others.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace as replace_fields
+from itertools import product
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from coordd.access.authorizer import Authorizer
+from coordd.access.claims import Identity, mappings_digest
+from coordd.access.login_links import resolve_links
+from coordd.access.logins import Bound, Link, bound, grants_of, links_of
+from coordd.errors import ConfigError, DeniedError
+from coordd.messages.acl import AclSetToken, Grants, LoginClaims
+from coordd.messages.acl_query import BindingRuleInfo, TokenDetails
+from coordd.messages.command import AclDeleteToken
+from coordd.messages.query import TokenInfo
+from coordd_cli.access.sync.declarations import METHOD, POLICY, ROLE, Key, Method, Objects
+from coordd_cli.access.sync.plan import Step
+from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
+from coordd_cli.access.sync.snapshot import Snapshot, login_method, token_declaration
+from coordd_cli.access.sync.target import Target
+from coordd_cli.access.token_options import claims_cell
+from coordd_cli.core.render import listed
+
+_NONE = Permissions(False, frozenset())
+
+
+class Change(NamedTuple):
+    token: TokenInfo
+    claims: LoginClaims
+    links: frozenset[Link]
+    deletes: bool
+
+    @property
+    def only_removes(self) -> bool:
+        return self.links <= _held(self.token)
+
+    def step(self) -> Step:
+        held, who = _held(self.token), _label(self.token)
+        effects = [f"{who} loses {kind} {name}" for kind, name in sorted(held - self.links)]
+        effects += [f"{who} regains {kind} {name}" for kind, name in sorted(self.links - held)]
+        return Step("delete" if self.deletes else "update", Key("login", self.token.accessor), effects)
+
+    def granted(self) -> TokenInfo:
+        """Return the token with its new grants and the names of its new roles."""
+        grants, roles = grants_of(sorted(self.links), self.claims.datacenter)
+        details = replace(self.token.details, grants=grants, role_names=roles)
+        return replace(self.token, policies=grants.policies, management=False, details=details)
+
+    def command(self, snapshot: Snapshot) -> AclSetToken | AclDeleteToken:
+        token = self.granted()
+        if self.deletes:
+            return AclDeleteToken(token.accessor)
+        return AclSetToken(
+            token.accessor,
+            b"",
+            token.description,
+            grants=token.details.grants,
+            roles=tuple(snapshot.roles[name].id for name in token.details.role_names),
+            local=token.details.local,
+            method=token.details.method,
+            cas=token.modify_index,
+            claims=self.claims,
+        )
+
+
+def changes(snapshot: Snapshot, target: Target, declared: Collection[Key], *, revoke: bool) -> list[Change]:
+    """Return how the logins differ from the target. Raises: ConfigError for a doubtful change without `revoke`."""
+    if not (logins := list(_lasting(snapshot))):
+        return []
+    simulation = Simulation(snapshot, target, "")
+    before, after = _State(simulation, snapshot.objects), _State(simulation, target.objects)
+    decisions: dict[tuple[Key, bytes], _Decision] = {}
+    changed, doubts = [], []
+    for key, token in logins:
+        held, claims, doubt = _held(token), token.details.claims, ""
+        if key in snapshot.objects and key not in target.objects:
+            doubt = "--prune deletes it with its auth method" if held else ""
+        elif key in declared and claims is not None:
+            if (alike := (key, msgspec.msgpack.encode(claims))) not in decisions:
+                decisions[alike] = _decide(before, after, key, claims)
+            decision = decisions[alike]
+            if held != decision.links:
+                changed.append(Change(token, decision.claims, decision.links, decision.deletes))
+                doubt = decision.doubt if held - decision.links else ""
+        if doubt and not revoke:
+            doubts.append(f"login {token.accessor} ({_label(token)}): {doubt}")
+    if doubts:
+        heading = "these logins would lose access, and may belong to running jobs; to allow it, add --revoke-logins:"
+        raise ConfigError(listed(heading, doubts))
+    return changed
+
+
+def after_removals(snapshot: Snapshot, changed: Sequence[Change]) -> Snapshot:
+    """Return the snapshot as it is after the changes that only remove grants, which a sync writes first."""
+    tokens = {change.token.accessor: change.granted() for change in changed if change.only_removes}
+    return replace_fields(snapshot, tokens=[tokens.get(token.accessor, token) for token in snapshot.tokens])
+
+
+def note(snapshot: Snapshot, declared: Collection[Key]) -> str:
+    count = sum(key in declared and token.details.claims is None for key, token in _lasting(snapshot))
+    advice = "changed binding rules don't apply to them; `coordctl acl token delete ACCESSOR` revokes one"
+    return f"logins with neither an expiry nor claims: {count:,}; {advice}" if count else ""
+
+
+def _lasting(snapshot: Snapshot) -> Iterator[tuple[Key, TokenInfo]]:
+    """Yield the logins that never expire, each after the key of its auth method."""
+    for token in snapshot.unnamed:
+        if login_method(token) and not token.details.expires:
+            yield Key(METHOD, token.details.method), token
+
+
+def _held(token: TokenInfo) -> frozenset[Link]:
+    grants = replace(token.details.grants, policies=token_declaration(token).policies)
+    templates = (("templated_policy", policy.template) for policy in grants.templates)
+    return frozenset((*links_of(grants, token.details.role_names), *templates))
+
+
+def _label(token: TokenInfo) -> str:
+    return " ".join(filter(None, (token.details.method, claims_cell(token.details)[:200])))
+
+
+class _State:
+    """The objects before or after a sync, as a `login_links.Store`."""
+
+    def __init__(self, simulation: Simulation, objects: Objects) -> None:
+        self._simulation, self.objects = simulation, objects
+        self._spellings: dict[Link, list[Link]] = defaultdict(list)
+        for key in objects:
+            self._spellings[key.kind, key.name.lower()].append(key)
+
+    def spellings(self, link: Link) -> list[Link]:
+        kind, name = link
+        return [link] if kind not in (POLICY, ROLE) or link in self.objects else self._spellings[kind, name.lower()]
+
+    def rule_lengths(self, link: Link) -> Iterable[int]:
+        return map(len, self._permissions([link]).rules)
+
+    def authorizer(self, links: Iterable[Link]) -> Authorizer:
+        return self._simulation.authorizer(self._permissions(links))
+
+    def _permissions(self, links: Iterable[Link]) -> Permissions:
+        grants, roles = grants_of(links, "")
+        token = TokenInfo("", "", grants.policies, False, 0, 0, TokenDetails(grants, role_names=roles))
+        return self._simulation.permissions(Subject(token=token_declaration(token)), self.objects) or _NONE
+
+    def bind(self, key: Key, claims: LoginClaims) -> tuple[set[Link], set[Link]]:
+        """Return the links that the rules name for these claims, and the links that a new login would get."""
+        absent = frozenset(claims.absent_values), frozenset(claims.absent_lists)
+        who = Identity(claims.values, claims.lists, *absent, claims.unreadable_values, claims.unreadable_lists)
+        declared = method.binding_rules if isinstance(method := self.objects.get(key), Method) else ()
+        rules = (BindingRuleInfo("", "", rule.bind_type, rule.bind_name, rule.selector, "", 0, 0) for rule in declared)
+        named, links = Bound(Grants(), ()), []
+        with suppress(DeniedError):
+            links = resolve_links(self, named := bound(rules, who, ""), who)
+        return {*links_of(named.grants, named.roles)}, {*links_of(*grants_of(links, ""))}
+
+
+class _Decision(NamedTuple):
+    claims: LoginClaims
+    links: frozenset[Link]
+    deletes: bool
+    doubt: str
+    """Why a loss of grants may be a mistake, or ""."""
+
+
+def _decide(before: _State, after: _State, key: Key, claims: LoginClaims) -> _Decision:
+    original = frozenset(claims.granted)
+    named, links = after.bind(key, claims)
+    kept, lost = original & links, original - links
+
+    def restricting(own: frozenset[Link]) -> set[Link]:
+        pairs = product((before, after), original - own)
+        return {link for state, link in pairs if state.authorizer(own).effect_of(state.authorizer([link])).restricts}
+
+    if denials := restricting(kept) | lost.intersection(claims.denials):
+        kept, claims = frozenset(), replace(claims, denials=tuple(sorted(denials)))
+    if not kept and restricting(kept):
+        return _Decision(claims, kept, True, "it is deleted, because the default policy would lift its denials")
+    method, doubt = after.objects[key], ""
+    if isinstance(method, Method) and mappings_digest(method.config) != claims.mappings:
+        doubt = "the claim mappings have changed since the login"
+    elif lost and (others := (links | (named - before.bind(key, claims)[0])) - original):
+        doubt = "the rules now bind it to {} {}, which only a new login gets".format(*min(others))
+    return _Decision(claims, kept, False, doubt)
