@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+import msgspec
 import pytest
 
 from coordd import limits
@@ -21,7 +22,7 @@ from coordd.errors import CoorddError, InvalidError
 from coordd.limits.limit import Limit
 from coordd.messages import command as c
 from coordd.messages import levels
-from coordd.messages.acl import AclSetPolicy
+from coordd.messages.acl import AclSetPolicy, AclSetToken, LoginClaims
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.server.members.initial_acl import read_initial_acl
 from coordd.server.settings import InitialAclSettings, InitialToken
@@ -81,6 +82,11 @@ def token_with(make: Callable[[int], str], total: int, each: int) -> None:
     apply(*policies, c.AclPutToken("t", hashed("t"), tuple(policy.name for policy in policies)))
 
 
+def login_with_claims(size: int) -> None:
+    padding = "a" * (size - len(msgspec.json.encode(LoginClaims({"user": ""}, {}))))
+    apply(AclSetToken("t", hashed("t"), claims=LoginClaims({"user": padding}, {})))
+
+
 def read_tree(rules: int) -> None:
     token = Authorizer([parse_rules(short_rules(rules - 1)), parse_rules(short_rules(1, "other"))])
     narrowed((c.Step(look=c.Look("key", "", prefix=True)),), token)
@@ -134,6 +140,7 @@ CASES = (
     Case(limits.AUTH_METHOD_CONFIG, LARGE, lambda size: check_config(config().ljust(size))),
     Case(limits.AUTH_METHOD_KEYS, LARGE, lambda size: check_config(config(JWTValidationPubKeys=["k"] * size)), "16"),
     Case(limits.LOGIN_JWT, LARGE, lambda size: check_length("a" * size)),
+    Case(limits.LOGIN_CLAIMS, LARGE, login_with_claims),
     Case(limits.JWKS_RESPONSE, LARGE, fetch, "exceeds 256 KiB"),
     Case(limits.JWKS_KEYS, LARGE, lambda size: parse_keys({"keys": [{}] * size}), "the limit is 64"),
     Case(limits.ETCD_CREDENTIAL, LARGE, add_user),

@@ -1,4 +1,4 @@
-"""Applies the binding rules of declared auth methods to the logins that never expire. No I/O.
+"""Applies the binding rules of declared auth methods to the logins that never expire.
 
 Such a login stores its claims and its original grants. It keeps those original grants that a new login with
 the same claims would get, so a revert restores them, and no sync gives it others.
@@ -18,20 +18,24 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.claims import Identity, mappings_digest
 from coordd.access.login_links import resolve_links
 from coordd.access.logins import Bound, Link, bound, grants_of, links_of
-from coordd.errors import ConfigError, DeniedError
+from coordd.client.request_types import expect
+from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, reworded
 from coordd.messages.acl import AclSetToken, Grants, LoginClaims
 from coordd.messages.acl_query import BindingRuleInfo, TokenDetails
-from coordd.messages.command import AclDeleteToken
+from coordd.messages.command import AclDeleteToken, Done
 from coordd.messages.query import TokenInfo
+from coordd_cli.access.sync.cluster import read_snapshot
 from coordd_cli.access.sync.declarations import METHOD, POLICY, ROLE, Key, Method, Objects
 from coordd_cli.access.sync.plan import Step
 from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, token_declaration
 from coordd_cli.access.sync.target import Target
 from coordd_cli.access.token_options import claims_cell
+from coordd_cli.core.call import Call
 from coordd_cli.core.render import listed
 
 _NONE = Permissions(False, frozenset())
+_MAX_PASSES = 3
 
 
 class Change(NamedTuple):
@@ -104,6 +108,37 @@ def after_removals(snapshot: Snapshot, changed: Sequence[Change]) -> Snapshot:
     """Return the snapshot as it is after the changes that only remove grants, which a sync writes first."""
     tokens = {change.token.accessor: change.granted() for change in changed if change.only_removes}
     return replace_fields(snapshot, tokens=[tokens.get(token.accessor, token) for token in snapshot.tokens])
+
+
+def write(call: Call, snapshot: Snapshot, changed: Sequence[Change]) -> list[Step]:
+    """Return the steps that were taken. A login that has changed or logged out meanwhile is skipped."""
+    steps = []
+    try:
+        outcomes = call.link.outcomes(change.command(snapshot) for change in changed)
+        for change, outcome in zip(changed, outcomes, strict=True):
+            if isinstance(outcome, CoorddError):
+                raise outcome
+            if expect(outcome, Done).ok:
+                steps.append(change.step())
+    except CoorddError as error:
+        raise reworded(
+            error, f"can't update the logins: {error}; running the command again continues the sync"
+        ) from error
+    return steps
+
+
+def finish(call: Call, declared: Collection[Key], *, revoke: bool) -> Iterator[Step]:
+    """After a sync's other writes, restore grants, and correct the logins that the old rules have created meanwhile."""
+    for _ in range(_MAX_PASSES):
+        snapshot = read_snapshot(call)
+        try:
+            changed = changes(snapshot, Target(snapshot.objects, []), declared, revoke=revoke)
+        except ConfigError as error:  # its exit code would say that nothing was changed
+            raise ConflictError(f"the changes are applied, but {error}") from error
+        yield from (steps := write(call, snapshot, changed))
+        if len(steps) == len(changed):
+            return
+    raise ConflictError("the changes are applied, but somebody else keeps changing the logins; run the command again")
 
 
 def note(snapshot: Snapshot, declared: Collection[Key]) -> str:
