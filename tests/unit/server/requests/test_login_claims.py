@@ -65,6 +65,11 @@ def test_login_that_expires_or_in_a_held_upgrade_has_no_claims(
     assert stored(server) is None
 
 
-@pytest.mark.parametrize(("user", "reason"), [("a" * 40_000, "exceeds 32 KiB"), ("\ud800", "Unicode")], ids=[1, 2])
-def test_login_is_refused_if_its_claims_can_not_be_stored(make_server: MakeServer, user: str, reason: str) -> None:
-    assert reason in text(log_in(with_method(make_server), sub=user))
+def test_login_is_refused_if_its_claims_are_too_large(make_server: MakeServer) -> None:
+    assert "exceeds 32 KiB" in text(log_in(with_method(make_server), sub="a" * 40_000))
+
+
+def test_lone_surrogate_in_a_claim_is_replaced(make_server: MakeServer) -> None:
+    log_in(server := with_method(make_server), sub="a\ud800")
+    assert (claims := stored(server))
+    assert claims.values == {"user": "a?"}
