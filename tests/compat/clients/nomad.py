@@ -201,7 +201,7 @@ def _confine_to_team(coordd: Deployment, nomad: Nomad) -> None:
     recipe = GUIDE.read_text().partition("```toml\n")[2].partition("```")[0]
     recipe = recipe.replace("https://nomad.example.com:4646", nomad.url)
     assert "example.com" not in recipe
-    coordd.access.sync(TEAMS % AGENT_RULES + recipe, "--prune")
+    coordd.access.sync(TEAMS % AGENT_RULES + recipe, "--prune", "--revoke-logins")
     request("PUT", f"{coordd.agent.http}/v1/kv/pay/password", b"secret", {"X-Consul-Token": coordd.root_token})
     nomad.cli("namespace", "apply", "shop")
     for service in ("pay-api", "shop-api"):
