@@ -22,6 +22,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -138,9 +139,7 @@ def toml_lines(values: Mapping[str, Any], outer: str = "") -> Iterator[str]:
     }
     for key, value in values.items():
         if key not in tables:
-            # TOML writes these values like JSON, except for the character DEL.
-            shown = json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
-            yield f"{_toml_key(key)} = " + shown.replace("\x7f", "\\u007f")
+            yield f"{_toml_key(key)} = {_toml_value(value)}"
     for key, value in tables.items():
         name = outer + _toml_key(key)
         for item in value if isinstance(value, list) else [value]:
@@ -150,7 +149,18 @@ def toml_lines(values: Mapping[str, Any], outer: str = "") -> Iterator[str]:
 
 
 def _toml_key(key: str) -> str:
-    return key if re.fullmatch("[A-Za-z0-9_-]+", key) else json.dumps(key, ensure_ascii=False)
+    return key if re.fullmatch("[A-Za-z0-9_-]+", key) else _toml_value(key)
+
+
+def _toml_value(value: object) -> str:
+    """Return a value in which every character that is not printable is escaped. TOML writes most values like JSON."""
+    if isinstance(value, datetime):
+        return value.isoformat().replace("+00:00", "Z")
+    shown = json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+    return "".join(
+        char if char.isprintable() else f"\\u{ord(char):04x}" if char <= "\uffff" else f"\\U{ord(char):08x}"
+        for char in shown
+    )
 
 
 def write_toml(path: Path, values: Mapping[str, Any]) -> Path:
