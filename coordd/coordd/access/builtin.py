@@ -36,6 +36,9 @@ ETCD_USER = "builtin/etcd-user"
 """The method of the token of an etcd user, whose name is the token's description."""
 NAMED = "builtin/named"
 """The `method` of named tokens, whose description is their name."""
+PRUNED = "builtin/pruned"
+"""The `method` of the remnant of a named token that `acl sync --prune` has removed. A remnant counts as
+expired, and nobody knows its secret. It keeps the accessor, so that a sync can restore the token."""
 
 _TOKEN_NAME = re.compile(r"(?![0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$)[a-z0-9][a-z0-9_-]{0,62}")
 TOKEN_NAME_RULE = (

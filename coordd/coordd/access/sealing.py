@@ -25,6 +25,11 @@ def hash_of(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
+def fingerprint_of(secret_hash: bytes) -> str:
+    """Return a digest that recognizes a secret, and from which the stored hash can't be derived."""
+    return hashlib.sha256(b"fingerprint" + secret_hash).hexdigest()[:16]
+
+
 def first_token(accessor: str, secret: str, description: str) -> AclStart:
     """Return the command that creates the first management token, and with it the cluster's key."""
     key = new_key()

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from coordd.access.builtin import ANONYMOUS, ETCD_USER
+from coordd.access.builtin import ANONYMOUS, ETCD_USER, PRUNED
 from coordd.backups.archive_file import Archive, expected_rows
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo, RoleInfo
@@ -69,7 +69,7 @@ def _rewritten_etcd_users(rows: dict[str, list[tuple[Any, ...]]], cluster: Clust
 
 def _cluster_entries(cluster: ClusterAccess) -> Iterator[_Entry]:
     yield ("token", ANONYMOUS), (False, Grants(), ())  # it exists even if it is not stored
-    for token in cluster.tokens:
+    for token in (token for token in cluster.tokens if token.details.method != PRUNED):
         grants = msgspec.structs.replace(token.details.grants, policies=token.policies)
         yield ("token", token.accessor), (token.management, grants, token.details.roles)
     yield from ((("policy", policy.name), policy.rules) for policy in cluster.policies)
@@ -82,7 +82,7 @@ def _archived_tokens(rows: dict[str, list[tuple[Any, ...]]], now: int) -> Iterat
     all_details = {row.accessor: row for row in map(schema.TokenDetailsRow._make, rows["token_details"])}
     for token in map(schema.TokenRow._make, rows["tokens"]):
         details = all_details.get(token.accessor) or schema.TokenDetailsRow(token.accessor)
-        if 0 < details.expires <= now:
+        if 0 < details.expires <= now or details.method == PRUNED:
             continue
         fields = bool(token.management), _grants(token.policies, details), tuple(json.loads(details.roles))
         label = f"token {token.accessor}" + (f" ({token.description})" if token.description else "")

@@ -10,7 +10,7 @@ import pytest
 from coordd.access.builtin import AGENT, JOIN, NAMED, SCOPED_JOIN, SCOPED_JOIN_ONCE
 from coordd.access.sealing import hash_of
 from coordd.messages import levels
-from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, ServiceIdentity
+from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import TokenDetails
 from coordd.messages.command import AclBootstrap
 from coordd.messages.query import TokenInfo, Tokens
@@ -98,13 +98,31 @@ def test_refused_command_changes_no_token(root: Cli, server: SmallCluster, argum
     assert tokens(root) == before
 
 
+def test_agents_token_is_updated_by_its_node(root: Cli, server: SmallCluster) -> None:
+    for accessor, node, method in (("a1", "H1", AGENT), ("m", "h1", ""), ("a2", "h2", AGENT), ("a3", "h2", AGENT)):
+        grants = Grants((AGENT,), nodes=(NodeIdentity(node, ""),))
+        server.seed(AclSetToken(accessor, hash_of(accessor), grants=grants, method=method))
+    update, before = ("acl", "token", "update", "--policy", "shop"), tokens(root)
+    assert "a2\n  a3" in root(*update, "--node", "h2", status=2)
+    root(*update, "--node", "h3", status=3)
+    for arguments in ((), ("",), ("--node", ""), ("ci", "--node", "h1")):
+        root(*update, *arguments, status=2)
+    assert tokens(root) == before
+    root(*update, "--node", "h1")
+    changed = {accessor: row for accessor, row in tokens(root).items() if row != before[accessor]}
+    assert {accessor: row["policies"] for accessor, row in changed.items()} == {"a1": ["shop"]}
+    assert changed["a1"]["details"]["grants"]["nodes"] == before["a1"]["details"]["grants"]["nodes"]
+
+
 @pytest.mark.parametrize(
     "twin",
     [AclSetToken("id-twin", hash_of("twin"), "ci", method=NAMED), AclSetToken("ci", hash_of("twin"), method="sso")],
     ids=["name", "accessor"],
 )
 def test_ambiguous_name_is_refused_with_both_accessors(root: Cli, server: SmallCluster, twin: AclSetToken) -> None:
-    server.seed(twin)
+    with pytest.MonkeyPatch.context() as patch:  # the twin is older than unique names
+        patch.setattr(levels, "UNIQUE_TOKEN_NAMES", levels.SUPPORTED + 1)
+        server.seed(twin)
     for arguments in ("token delete ci", "token update ci --no-policies", "why ci key:a read"):
         error = root("acl", *arguments.split(), status=2)
         assert all(f"  {accessor}, created 2" in error for accessor in ("id-ci", twin.accessor))

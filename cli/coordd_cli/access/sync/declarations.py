@@ -2,7 +2,8 @@
 
 import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeAlias
+from datetime import UTC, datetime
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -13,7 +14,7 @@ from coordd.messages.acl import BindType
 from coordd.messages.durations import format_duration, parse_duration
 
 POLICY, ROLE, TOKEN, METHOD = "policy", "role", "token", "auth_method"
-MILLISECOND = 10**6
+MILLISECOND, SECOND = 10**6, 10**9
 _BUILTIN_NAMES = frozenset(policy.name for policy in BUILTIN)
 
 
@@ -82,6 +83,23 @@ class Role(Holder, frozen=True):
 
 class Token(Holder, frozen=True):
     roles: tuple[str, ...] = ()
+    expires: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.expires is not None:
+            if not 0 < self.expires_ns < 1 << 63:
+                raise ValueError("expires must be between the years 1970 and 2262")
+            force_setattr(self, "expires", date_of(self.expires_ns))
+
+    @property
+    def expires_ns(self) -> int:
+        """Return the expiry in Unix nanoseconds, rounded down to a second, or 0 for never."""
+        return int(self.expires.timestamp()) * SECOND if self.expires else 0
+
+
+def date_of(nanoseconds: int) -> datetime | None:
+    return datetime.fromtimestamp(nanoseconds // SECOND, UTC) if nanoseconds else None
 
 
 class BindingRule(Table, frozen=True):

@@ -3,31 +3,41 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from coordd_cli.access.sync.declarations import BindingRule, Key, Method, Policy, Token
-from coordd_cli.access.sync.simulation import Simulation, Subject
+from msgspec.structs import replace
+
+from coordd.messages.durations import moment
+from coordd_cli.access.sync.declarations import POLICY, BindingRule, Key, Method, Token
+from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
 
 _MAX_LABELS = 10
+_ABSENT = Permissions(False, frozenset())
+"""A token or role that does not exist is compared as one without grants."""
 
 
 def take_step(simulation: Simulation, key: Key) -> list[str]:
     """Move an object to its final form, and return the effects, such as `token ci gains key:write app/*`."""
     old, new = simulation.before.get(key), simulation.after.get(key)
-    subjects = simulation.affected[key] if old is not None else []
+    subjects = simulation.affected[key]
     alone = Subject(token=Token((key.name,)), labels=["the policy"])
-    if isinstance(old, Policy) and new is not None:
+    if key.kind == POLICY:
         subjects = [*subjects, alone]
-    before = [simulation.permissions(subject, simulation.current) for subject in subjects]
+    before = [simulation.permissions(subject, simulation.current) or _ABSENT for subject in subjects]
     simulation.move(key, simulation.after)
+    if isinstance(new, Method):
+        return list(_method_effects(old if isinstance(old, Method) else replace(new, binding_rules=()), new))
     if isinstance(old, Method):
-        return list(_method_effects(old, new) if isinstance(new, Method) else _revoked(subjects))
+        return [*_revoked(subjects), *_method_effects(old, replace(old, binding_rules=()))]
     by_change: dict[tuple[str, str], list[Subject]] = defaultdict(list)
     for subject, could in zip(subjects, before, strict=True):
-        if could and (can := simulation.permissions(subject, simulation.current)) and can != could:
+        if (can := simulation.permissions(subject, simulation.current) or _ABSENT) != could:
             for change in simulation.changes(could, can):
                 # The policy itself is named only for a change that reaches none of its tokens and roles.
                 if subject is not alone or change not in by_change:
                     by_change[change].append(subject)
-    return [_sentence(affected, verb, permission) for (verb, permission), affected in by_change.items()]
+    effects = [_sentence(affected, verb, permission) for (verb, permission), affected in by_change.items()]
+    if isinstance(new, Token) and new.expires and not (isinstance(old, Token) and old.expires == new.expires):
+        effects.append(f"expires at {moment(new.expires_ns)}")
+    return effects
 
 
 def _sentence(subjects: Sequence[Subject], verb: str, rest: str) -> str:

@@ -1,6 +1,7 @@
 """Formats a cluster's access control as one file for `acl sync`. No I/O."""
 
 from collections.abc import Iterator
+from datetime import datetime
 
 import msgspec
 
@@ -26,11 +27,14 @@ def export_lines(snapshot: Snapshot) -> Iterator[str]:
         for name, table in tables.items():
             literal = _literal(table.get("rules"))
             fields = {field: value for field, value in table.items() if not (literal and field == "rules")}
+            if "expires" in fields:
+                fields["expires"] = datetime.fromisoformat(str(fields["expires"]))
             yield from toml_lines({name: fields}, f"{kind}.")
             if literal:
                 yield f"rules = {literal}"
     if tokens := list(snapshot.hand_made_tokens()):
-        yield "\n# A sync leaves these tokens alone, because they have no name. To manage one, name it and export again."
+        yield "\n# A sync leaves these tokens alone, because they have no name. To manage one, name it,"
+        yield "# and copy its table from a new export into your files."
     for token in tokens:
         yield f"#\n# {visible(token.description) or 'No description'}"
         yield f"#   {shell_command('coordctl acl token update {} --name NAME', token.accessor)}"

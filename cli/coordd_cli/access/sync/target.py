@@ -19,6 +19,7 @@ from coordd.access.policy_text import fitted
 from coordd.access.rule_mistakes import check_beside_management, check_strictly
 from coordd.errors import ConfigError, InvalidError
 from coordd.messages.acl import AclSetPolicy
+from coordd.messages.durations import moment
 from coordd.messages.validation import name_refusal
 from coordd_cli.access.policies import with_option
 from coordd_cli.access.sync import teams
@@ -39,6 +40,7 @@ from coordd_cli.access.sync.declarations import (
 )
 from coordd_cli.access.sync.files import Source
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, token_declaration
+from coordd_cli.core.render import listed
 
 _IDENTITY = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _MAX_LIST, _MAX_DESCRIPTION, _MAX_SELECTOR, _MAX_ROLE_NAME = 64, 1024, 4096, 256
@@ -50,13 +52,21 @@ class Target(NamedTuple):
     changed: list[Key]
     """The objects to create, update or delete."""
 
+    def new_tokens(self, snapshot: Snapshot) -> list[str]:
+        return [key.name for key in self.changed if key.kind == TOKEN and key not in snapshot.objects]
+
 
 def target_of(snapshot: Snapshot, source: Source, *, prune: bool) -> Target:
-    """Return the declared objects together with those that stay."""
+    """Return the declared objects together with those that stay. A token whose `expires` has passed must not exist."""
     before = snapshot.objects
     after = {key: table for key, table in before.items() if not prune or snapshot.owner_of(key)}
     for key, table in source.objects.items():
-        after[key] = before[key] if _has_lost_only_its_text(snapshot, key, table) else table
+        if not (isinstance(table, Token) and 0 < table.expires_ns <= snapshot.time):
+            after[key] = before[key] if _has_lost_only_its_text(snapshot, key, table) else table
+        elif isinstance(stored := before.get(key), Token) and stored.expires == table.expires:
+            after[key] = stored  # the leader deletes it, by its own clock
+        else:
+            after.pop(key, None)
     return Target(after, sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key)))
 
 
@@ -104,6 +114,7 @@ def validate(
             _check_declaration(key, old, table)
         except InvalidError as error:
             raise ConfigError(f"{source.files[key]}: {key}: {with_option(error)}") from error
+    _check_expiries(snapshot, source, target)
     for outer, inner in teams.overlaps(after):
         if new := [key for key in map(teams.hosts_key, (inner, outer)) if key in target.changed]:
             raise ConfigError(
@@ -121,6 +132,17 @@ def validate(
                 )
 
 
+def _check_expiries(snapshot: Snapshot, source: Source, target: Target) -> None:
+    """Refuse to make a token permanent, which a file from before the field `expires` would do unnoticed."""
+    lines = []
+    for key in target.changed:
+        old, new = snapshot.objects.get(key), target.objects.get(key)
+        if isinstance(old, Token) and isinstance(new, Token) and old.expires and not new.expires:
+            lines.append(f"{source.files[key]}: [token.{key.name}]: expires = {moment(old.expires_ns)}")
+    if lines:
+        raise ConfigError(listed("these tokens expire, but their declarations lack `expires`; add these lines:", lines))
+
+
 def _check_deletions(snapshot: Snapshot, source: Source, deleted: set[Key]) -> None:
     if not deleted:
         return
@@ -131,12 +153,17 @@ def _check_deletions(snapshot: Snapshot, source: Source, deleted: set[Key]) -> N
             f"{source.empty_directories[0]} is an empty directory, so --prune may delete what it should declare; "
             "if it is a submodule, run `git submodule update --init`, or else remove it or add a .gitkeep file"
         )
-    for token in (token for token in snapshot.unnamed if not login_method(token)):
-        if used := deleted.intersection(links_of(token_declaration(token))):
-            raise ConfigError(
-                f"--prune would delete {min(used)}, which the unnamed token {token.accessor} ({token.description}) "
-                f"uses; declare the {min(used).kind}, or update or delete that token"
-            )
+    users = [
+        f"unnamed token {token.accessor} ({token.description}) uses {', '.join(map(str, sorted(used)))}"
+        for token in snapshot.unnamed
+        if not login_method(token) and (used := deleted.intersection(links_of(token_declaration(token))))
+    ]
+    if users:
+        heading = (
+            "--prune would delete policies or roles that are in use; declare them, or update or delete these tokens "
+            "(for an agent's token, `coordctl acl token update --node NODE` needs no accessor):"
+        )
+        raise ConfigError(listed(heading, users))
 
 
 def _check_name(key: Key) -> None:

@@ -1,5 +1,6 @@
-"""Converts the steps of a plan to commands. A replaced object keeps its id, secret and expiry."""
+"""Converts the steps of a plan to commands. A replaced object keeps its id and secret."""
 
+import secrets
 import uuid
 from collections.abc import Iterator
 
@@ -7,16 +8,17 @@ import msgspec
 from msgspec.structs import replace
 
 from coordd.access import sso
-from coordd.access.builtin import NAMED
+from coordd.access.builtin import NAMED, PRUNED
 from coordd.access.consul_rules import rules_of
 from coordd.access.policy_text import fitted
 from coordd.access.sealing import hash_of
 from coordd.messages import acl
-from coordd.messages.command import AclDeletePolicy, AclDeleteToken, Command
+from coordd.messages.command import AclDeletePolicy, Command
 from coordd_cli.access.sso import groups
 from coordd_cli.access.sync.declarations import (
     POLICY,
     ROLE,
+    SECOND,
     TOKEN,
     BindingRule,
     Key,
@@ -27,7 +29,9 @@ from coordd_cli.access.sync.declarations import (
     Token,
 )
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, rule_declaration
-from coordd_cli.access.token_names import accessor_of
+from coordd_cli.access.token_names import Remnant, accessor_of
+
+_REMNANT_LIFETIME = 7 * 86_400 * SECOND
 
 
 class Writes:
@@ -72,12 +76,27 @@ class Writes:
 
     def _set_token(self, name: str, token: Token, secret: str) -> acl.AclSetToken:
         roles = tuple(self._role_ids[role] for role in token.roles)
-        command = acl.AclSetToken("", b"", name, grants=self._snapshot.grants_of(token), roles=roles, method=NAMED)
+        grants, expires = self._snapshot.grants_of(token), token.expires_ns
+        command = acl.AclSetToken("", b"", name, grants=grants, roles=roles, expires=expires, method=NAMED, cas=0)
         if (old := self._snapshot.named.get(name)) is None:
-            return replace(command, accessor=accessor_of(secret), secret_hash=hash_of(secret), cas=0)
-        details = old.details
-        return replace(
-            command, accessor=old.accessor, local=details.local, expires=details.expires, cas=old.modify_index
+            command = replace(command, accessor=accessor_of(secret), secret_hash=hash_of(secret))
+            if (old := self._snapshot.remnant(name, secret)) is None:
+                return command
+        elif old.details.expires // SECOND == expires // SECOND:
+            expires = old.details.expires
+        return replace(command, accessor=old.accessor, local=old.details.local, expires=expires, cas=old.modify_index)
+
+    def _prune_token(self, name: str) -> acl.AclSetToken:
+        """Replace the secret too, because a token that merely lacks grants would get empty lists, not an error."""
+        old, latest = self._snapshot.named[name], self._snapshot.time + _REMNANT_LIFETIME
+        return acl.AclSetToken(
+            old.accessor,
+            hash_of(secrets.token_urlsafe()),
+            str(Remnant(name, old.fingerprint)),
+            local=old.details.local,
+            expires=min(old.details.expires or latest, latest),
+            method=PRUNED,
+            cas=old.modify_index,
         )
 
     def _set_method(self, key: Key, method: Method) -> Iterator[Command]:
@@ -123,5 +142,5 @@ class Writes:
         if key.kind == ROLE:
             return acl.AclRemoveRole(self._role_ids[key.name])
         if key.kind == TOKEN:
-            return AclDeleteToken(self._snapshot.named[key.name].accessor)
+            return self._prune_token(key.name)
         return acl.AclRemoveMethod(key.name)

@@ -2,86 +2,26 @@
 
 import json
 import stat
-from collections.abc import Callable
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from coordd.access.builtin import AGENT, NAMED
 from coordd.access.consul_rules import rules_of
 from coordd.access.sealing import hash_of
 from coordd.errors import OutcomeUnknownError
 from coordd.messages import acl
-from coordd.messages.client import Write
-from coordd.messages.command import AclBootstrap, AclDeleteToken, Done, command_decoder
+from coordd.messages.command import AclDeleteToken
 from coordd_cli.access.sso import groups
 from coordd_cli.core.connect import Link
-from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.access_sync.site import KEY, METHOD, POLICY, SITE, Site, intercept_writes
 from tests.unit.cli.support import Cli
 
 pytestmark = pytest.mark.processes
 
-ROOT = "management-secret"
-KEY = Ed25519PrivateKey.generate().public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-POLICY = """[policy.report]\nrules = '''\nkey_prefix "report/" { policy = "write" }\n'''\n"""
-METHOD = f'[auth_method.ci]\nmax_token_ttl = "1h"\nconfig = {{ JWTValidationPubKeys = [{json.dumps(KEY)}] }}\n'
-SITE = f"""{POLICY}
-[role.analysts]
-policies = ["report"]
-[token.report-ci]
-roles = ["analysts"]
-{METHOD}binding_rules = [{{ bind_type = "role", bind_name = "analysts" }}]
-"""
-
-
-@dataclass
-class Site:
-    server: SmallCluster
-    admin: Cli
-    files: Path
-    secrets: Path
-
-    def sync(self, text: str, *options: str, status: int = 0) -> str:
-        (self.files / "site.toml").write_bytes(text.encode())
-        return self.admin("acl", "sync", str(self.files), *options, status=status)
-
-    def apply(self, text: str, *options: str, status: int = 0) -> str:
-        writes = self.writes
-        output = self.sync(text, "--apply", "--secrets", str(self.secrets), *options, status=status)
-        assert status != 2 or self.writes == writes
-        return output
-
-    def export(self) -> str:
-        return self.admin.stdout("acl", "export")
-
-    def as_token(self, name: str) -> Cli:
-        return Cli(self.admin.environment, [*self.server.option, "--token-file", str(self.secrets / f"{name}.token")])
-
-    def tokens(self) -> list[dict[str, Any]]:
-        tokens = json.loads(self.admin.stdout("acl", "token", "list", "-o", "json"))
-        return [token for token in tokens if token["details"]["method"] == NAMED]
-
-    @property
-    def writes(self) -> int:
-        commands = (command_decoder.decode(body.command) for body in self.server.seen if isinstance(body, Write))
-        return sum(type(command).__name__.startswith("Acl") for command in commands)
-
-
-@pytest.fixture
-def site(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> Site:
-    server.seed(AclBootstrap("root", hash_of(ROOT)))
-    (tmp_path / "access").mkdir()
-    (tmp_path / "root").write_text(ROOT)
-    admin = Cli(environment, [*server.option, "--token-file", str(tmp_path / "root")])
-    return Site(server, admin, tmp_path / "access", tmp_path / "tokens")
-
 
 def test_sync_shows_the_difference_applies_it_and_then_writes_nothing(site: Site) -> None:
-    assert site.sync(SITE, status=8).splitlines()[:2] == ["+ policy report", "+ role analysts"]
+    assert site.sync(SITE, status=8).endswith("4 to create, 0 to update, 0 to delete; --apply writes the changes\n")
     assert "needs --secrets" in site.sync(SITE, "--apply", status=2)
     assert site.writes == 0
     site.apply(SITE)
@@ -104,17 +44,30 @@ def test_sync_shows_the_difference_applies_it_and_then_writes_nothing(site: Site
     }
 
 
+def test_diff_shows_the_permissions_of_new_and_deleted_objects(site: Site) -> None:
+    boss = '[token.boss]\npolicies = ["global-management"]\n'
+    assert {
+        "+ policy report: the policy gains key:write report/*",
+        "+ role analysts: role analysts gains key:write report/*",
+        "+ token report-ci: token report-ci gains key:write report/*",
+        "+ token boss: token boss gains management",
+        "+ auth_method ci: adds the rule that binds role analysts for every login",
+    } <= set(site.apply(boss + SITE).splitlines())
+    assert {
+        "- policy report: the policy loses key:write report/*",
+        "- role analysts: role analysts loses key:write report/*",
+        "- token report-ci: token report-ci loses key:write report/*",
+        "- token boss: token boss loses management",
+        "- auth_method ci: removes the rule that binds role analysts for every login",
+    } <= set(site.sync("[role.other]", "--prune", status=8).splitlines())
+
+
 def test_apply_without_acl_write_is_denied_before_a_secret_is_written(site: Site) -> None:
     site.apply("""[policy.audit]\nrules = 'acl = "read"'\n[token.audit]\npolicies = ["audit"]""")
     site.admin = site.as_token("audit")
     site.sync(SITE, "--prune", status=8)
     site.apply(SITE, status=4)
     assert [path.name for path in site.secrets.iterdir()] == ["audit.token"]
-
-
-def intercept_writes(patch: pytest.MonkeyPatch, write: Callable[[Link, Any, type], object]) -> None:
-    patch.setattr(Link, "write", write)
-    patch.setattr(Link, "outcomes", lambda link, commands: (write(link, command, Done) for command in commands))
 
 
 @pytest.mark.parametrize("takes_effect", [False, True])
@@ -155,7 +108,7 @@ def test_concurrent_write_exits_with_1(site: Site, monkeypatch: pytest.MonkeyPat
     intercept_writes(monkeypatch, racing)
     site.apply(SITE, status=1)
     if kind is acl.AclSetToken:
-        assert "twin (created " in site.apply(SITE, status=2)
+        assert [token["accessor"] for token in site.tokens()] == ["twin"]
 
 
 def test_revoked_secret_stays_dead(site: Site) -> None:
@@ -172,7 +125,7 @@ def test_revoked_secret_stays_dead(site: Site) -> None:
 
 def test_changed_token_keeps_its_secret_and_expiry(site: Site) -> None:
     site.server.seed(acl.AclSetToken("id", hash_of("kept"), "ci", expires=1 << 62, method=NAMED))
-    site.apply(f'{POLICY}[token.ci]\npolicies = ["report"]')
+    site.apply(f'{POLICY}[token.ci]\npolicies = ["report"]\nexpires = 2116-02-21T00:53:38+01:00')
     assert [(token["accessor"], token["details"]["expires"]) for token in site.tokens()] == [("id", 1 << 62)]
     Cli({**site.admin.environment, "COORD_TOKEN": "kept"}, site.server.option)("kv", "put", "report/a", "1")
 
@@ -204,9 +157,11 @@ def test_prune_leaves_what_other_features_own(site: Site) -> None:
 
 def test_prune_refuses_what_an_unnamed_token_uses_and_counts_logins(site: Site) -> None:
     site.apply(POLICY + METHOD)
-    for name, method in (("manual", ""), ("l1", "ci"), ("l2", "ci")):
+    for name, method in (("manual", ""), ("agent", AGENT), ("l1", "ci"), ("l2", "ci")):
         site.server.seed(acl.AclSetToken(name, hash_of(name), grants=acl.Grants(("report",)), method=method))
-    assert "unnamed token manual" in site.apply(METHOD, "--prune", status=2)
+    refusal = site.apply(METHOD, "--prune", status=2)
+    assert all(f"unnamed token {name} () uses policy report" in refusal for name in ("manual", "agent"))
+    site.server.seed(AclDeleteToken("agent"))
     site.server.seed(AclDeleteToken("manual"))
     assert "declare nothing" in site.apply("# nothing", "--prune", status=2)
     (site.files / "submodule").mkdir()
@@ -288,6 +243,10 @@ def test_invalid_file_is_refused_with_its_name(site: Site) -> None:
         ("[role.a]\n[role.A]", "another case"),
         (f"[role.a]\ndescription = '{'x' * 1025}'", "exceeds 1024"),
         ("[token.anonymous]", "invalid name"),
+        ("[token.a]\nexpires = 2100-01-01T00:00:00", "timezone"),
+        ("[token.a]\nexpires = 2100-01-01", "expires"),
+        ("[token.a]\nexpires = 9999-01-01T00:00:00Z", "2262"),
+        ("[team.a]\nquota_mib = 0", "quota_mib"),
         ("[token.a]\ntemplated_policies = [{ template_name = 'builtin/node' }]", "template_variables.name"),
         ("""[policy.a]\nrules = 'kee "a" { policy = "deny" }'""", "kee"),
         ("[policy.global-management]\nrules = ''", "belongs to coordd"),

@@ -12,13 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordd.access.builtin import NAMED
 from coordd.access.sealing import hash_of
 from coordd.errors import ConfigError
 from coordd.messages import levels
-from coordd.messages.acl import AclConfigure, AclSetPolicy
+from coordd.messages.acl import AclConfigure, AclSetPolicy, AclSetToken
 from coordd.messages.client import Servers
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Command
 from coordd.messages.query import PolicyInfo
+from coordd.state.commands import frees_space
 from coordd_cli.access.sync.cluster import read_snapshot
 from coordd_cli.access.sync.declarations import Declaration, Key, Policy, Role, Token
 from coordd_cli.access.sync.export import export_lines
@@ -228,10 +230,36 @@ def test_unedited_export_keeps_the_implied_acl_read_and_an_edit_shows_its_loss(c
     assert not cluster.authorizer("secret").allows("acl", "", "read")
 
 
-_TEXT = st.text(st.sampled_from("'\"\\\n\r\t\x00\x7f\x85\u2028 #aé😀"), max_size=12)
+_TEXT = st.text(st.sampled_from("'\"\\\n\r\t\x00\x7f\x85\x9b\u2028\u202e\U000e0001 #aé😀"), max_size=12)
 
 
 @given(_TEXT, _TEXT)
 def test_export_preserves_any_text(rules: str, description: str) -> None:
     snapshot = Snapshot({"a.b": PolicyInfo("a.b", description, "{}", 1, 1, "id", rules)}, {}, (), (), ())
-    assert dict(declarations_in("\n".join(export_lines(snapshot)))) == snapshot.objects
+    export = "\n".join(export_lines(snapshot))
+    assert dict(declarations_in(export)) == snapshot.objects
+    assert export.replace("\n", "").replace("\t", "").isprintable()
+
+
+def test_pruning_is_accepted_on_a_full_disk_and_in_a_held_upgrade() -> None:
+    with closing(Cluster(level=levels.OLDEST_SERVED)) as cluster:
+        cluster.done(AclBootstrap("root", hash_of("root")))
+        list(cluster.sync(ADMIN))
+        snapshot = cluster.snapshot()
+        (prune,) = Writes(snapshot, {}).commands(Key("token", "caller"))
+        (update,) = Writes(snapshot, ADMIN).commands(Key("token", "caller"))
+        assert (frees_space(prune), frees_space(update)) == (True, False)
+        assert levels.level_of(prune) <= levels.OLDEST_SERVED
+        cluster.done(prune)
+        assert cluster.machine.authorizer("caller") is None
+        # Sessions and prepared queries refer to a token by its accessor, and must treat it as deleted too.
+        assert cluster.machine.has_expired(accessor_of("caller"), 0)
+        list(cluster.sync(ADMIN))
+        assert cluster.authorizer("caller").allows("acl", "", "write")
+        assert not cluster.machine.has_expired(accessor_of("caller"), 0)
+        assert not cluster.snapshot().pruned_names
+
+
+def test_expired_token_that_the_leader_has_not_deleted_yet_is_no_difference(cluster: Cluster) -> None:
+    cluster.done(AclSetToken("id", hash_of("ci"), "ci", expires=10**18 + 5, method=NAMED))
+    assert not list(cluster.sync(dict(declarations_in("\n".join(export_lines(cluster.snapshot()))))))

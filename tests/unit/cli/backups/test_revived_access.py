@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.access.builtin import NAMED
+from coordd.access.builtin import NAMED, PRUNED
 from coordd.access.sealing import hash_of
 from coordd.messages.acl import AclConfigure, AclRemoveRole, AclSetRole, AclSetToken, Grants, ServiceIdentity
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
@@ -37,6 +37,16 @@ def test_restore_names_every_deleted_token(server: SmallCluster, root: Cli, tmp_
     assert json.loads(done.stdout)["revived_tokens"] == accessors
     assert all(f"revives the token {accessor} (name-{accessor})" in done.stderr for accessor in accessors)
     assert "warning" not in root(noun, "restore", file)
+
+
+def test_restore_names_a_pruned_token_but_no_remnant(server: SmallCluster, root: Cli, tmp_path: Path) -> None:
+    server.seed(AclSetToken("ci", hash_of("ci"), "ci", method=NAMED))
+    server.seed(AclSetToken("old", hash_of("random"), "old (pruned)", method=PRUNED))
+    root("backup", "save", file := str(tmp_path / "a.snap"))
+    server.seed(AclDeleteToken("old"))
+    (tmp_path / "site.toml").write_text("[role.a]")
+    root("acl", "sync", str(tmp_path), "--prune", "--apply")
+    assert json.loads(root.stdout("backup", "restore", file, "-o", "json"))["revived_tokens"] == ["ci"]
 
 
 def test_restore_names_other_changes_of_access_before_its_wait(
