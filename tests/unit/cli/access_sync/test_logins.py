@@ -17,7 +17,7 @@ from coordd.messages.command import AclDeletePolicy, AclDeleteToken
 from coordd_cli.access.sync import logins
 from coordd_cli.core.connect import Link
 from tests.support.identity_provider import Signer
-from tests.unit.cli.access_sync.test_commands import Site, intercept_writes, site  # noqa: F401  a fixture
+from tests.unit.cli.access_sync.site import Site, intercept_writes
 from tests.unit.cli.support import Cli
 
 pytestmark = pytest.mark.processes

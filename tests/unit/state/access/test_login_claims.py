@@ -1,12 +1,14 @@
 """The claims of a login last as long as its token, and are part of a backup."""
 
 import pytest
+from msgspec.structs import replace
 
 from coordd.errors import InvalidError
 from coordd.messages import acl, levels
 from coordd.messages.command import AclDeleteToken, AclPutToken, Command
 from coordd.messages.query import ListTokens, Tokens
 from coordd.state.backups.archived_rows import require_readable
+from coordd.state.commands import frees_space
 from tests.support.state.harness import StateHarness, hashed
 
 CLAIMS = acl.LoginClaims({"user": "ann"}, {"groups": ("dev",)}, granted=(("service", "web"),))
@@ -31,6 +33,11 @@ def archived(state: StateHarness, table: str) -> list[tuple[object, ...]]:
 
 def test_claims_need_their_level() -> None:
     assert levels.level_of(LOGIN) == levels.LOGIN_CLAIMS
+
+
+def test_full_disk_accepts_a_change_of_a_login_but_no_new_login() -> None:
+    assert frees_space(replace(LOGIN, secret_hash=b"", cas=3))
+    assert not frees_space(LOGIN)
 
 
 @pytest.mark.parametrize("edit", [acl.AclSetToken("ann", b"", "edited", method="ci"), AclPutToken("ann", b"")])
