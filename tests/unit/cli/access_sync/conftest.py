@@ -1,3 +1,5 @@
+"""The fixture `site`."""
+
 from pathlib import Path
 
 import pytest
