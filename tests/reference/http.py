@@ -58,6 +58,7 @@ _WITHOUT_EXPERIMENT = {
     "POST /v1/coordd/request": "those of the request in the body",
     "PUT /v1/catalog/deregister": "`node:write`; for a service or its check, `service:write` is enough",
     "GET /v1/coordd/locks": "filtered by `key:read`, `lock:read`, `session:read`",
+    "PUT /v1/coordd/locks/release": "`operator:write`, or [write access to the lock and its key](locks.md#forced-releases)",
     "GET /v1/coordd/status": "filtered by `key:read`, `node:read`, `operator:read`, `service:read`",
     "GET /v1/coordd/troubles": "filtered by `node:read`, `service:read`",
     "PUT /v1/txn": (

@@ -13,7 +13,13 @@ Input that exceeds a limit is refused with an error, and changes nothing. Agents
 request's size first, then its token, and only then compile or render what it contains. Most limits are
 fixed. [Quotas](../../SECURITY.md#quotas) divide concurrent requests and memory among callers, and
 [etcd's API](etcd.md#limits) and [Raft groups](groups.md#differences-for-clients) have further limits.
-*Levels* are levels of nesting."""
+*Levels* are levels of nesting.
+
+A node has at most 10,000 services, checks and sessions together. Once it has 7,500, a token that already
+has 64 sessions on that node can't create another one there, so that one program's leaked sessions don't
+stop other programs. Both errors have the HTTP status 400. The node's own agent may still register
+services and checks, and tokens with `operator:write` are exempt. See
+[leaked sessions](locks.md#leaked-sessions)."""
 _HEADING = re.compile(r"^# --- (.+?) -+$", re.MULTILINE)
 _ROW = re.compile(r"^(\w+) = Limit\(", re.MULTILINE)
 

@@ -109,10 +109,15 @@ export async function write(method, path, body, signal = timeout()) {
 
 /** Return whether the token lacks this permission. If the agent can't say, return false: the write itself is authorized anyway. */
 export async function isDenied(Resource, Access, Segment = "") {
+  return (await areDenied([{ Resource, Access, Segment }]))[0];
+}
+
+/** Like `isDenied`, for up to 64 permissions. */
+export async function areDenied(permissions) {
   try {
-    const response = await request("/v1/internal/acl/authorize", { method: "POST", body: JSON.stringify([{ Resource, Access, Segment }]) });
-    return !(await response.json())[0].Allow;
+    const response = await request("/v1/internal/acl/authorize", { method: "POST", body: JSON.stringify(permissions) });
+    return (await response.json()).map((result) => !result.Allow);
   } catch {
-    return false;
+    return permissions.map(() => false);
   }
 }

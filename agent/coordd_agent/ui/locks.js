@@ -1,12 +1,22 @@
-import { isDenied, write } from "./api.js";
+import { areDenied, isDenied, write } from "./api.js";
 import { follow } from "./reads.js";
 import { labelled, propose } from "./dialog.js";
 import { command, fixed, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
 
+/** Locks per authorization request. Each lock takes two of its 64 permissions. */
+const BATCH = 32;
+const idOf = (lock) => `${lock.Key}:${lock.Name}`;
+/** The permissions with which a token without operator:write may release a lock. */
+const toRelease = ({ Name, Key }) => [
+  { Resource: Key ? "key" : "lock", Access: "write", Segment: Name },
+  { Resource: "key", Access: "write", Segment: Key ? Name : `${Name}/.lock` },
+];
+
 export function locks(main, _, report, signal) {
   let held = null;
-  let mayRelease = true;
+  /** Whether the token may release each listed lock, by `idOf`; null for an operator, who may release all. */
+  let releasable = null;
   let sessions = new Map();
   const who = (id) => [sessions.get(id), id].filter(Boolean).join(" · ");
   const locks = new List({
@@ -47,7 +57,7 @@ export function locks(main, _, report, signal) {
     const text = `This takes the lock ${name} from its holder: ${who(Holder)}. ${effect}`;
     propose({ text, fields: [labelled("Reason (sent to the holder)", reason)], action: "Release the lock", danger: true, act, signal });
   }
-  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose ?? "", waiters: one.Waiters.map(who), mayRelease })));
+  const draw = () => held && locks.show(held.map((one) => ({ name: one.Name, key: one.Key, holder: who(one.Holder), purpose: one.Purpose ?? "", waiters: one.Waiters.map(who), mayRelease: !releasable || releasable.get(idOf(one)) === true })));
   const takeSessions = (found) => {
     sessions = new Map((found ?? []).map((one) => [one.ID, one.Name]));
     living.show(found ?? []);
@@ -56,8 +66,22 @@ export function locks(main, _, report, signal) {
   const takeLocks = (found) => {
     held = found ?? [];
     draw();
+    authorize();
   };
-  isDenied("operator", "write").then((denied) => ((mayRelease = !denied), draw()));
+  let isAuthorizing = false;
+  /** Look up the permissions for the locks that are new in the list. */
+  async function authorize() {
+    if (isAuthorizing || !releasable || !held) return;
+    isAuthorizing = true;
+    for (let batch; !signal.aborted && (batch = held.filter((lock) => !releasable.has(idOf(lock))).slice(0, BATCH)).length; ) {
+      const denied = await areDenied(batch.flatMap(toRelease));
+      batch.forEach((lock, index) => releasable.set(idOf(lock), !denied[2 * index] && !denied[2 * index + 1]));
+    }
+    releasable = new Map(held.map((lock) => [idOf(lock), releasable.get(idOf(lock))]));
+    isAuthorizing = false;
+    draw();
+  }
+  isDenied("operator", "write").then((denied) => denied && ((releasable = new Map()), draw(), authorize()));
   follow("/v1/coordd/locks", takeLocks, report, signal);
   follow("/v1/session/list", takeSessions, report, signal);
 }

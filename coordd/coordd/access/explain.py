@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, partial
+from itertools import zip_longest
 from typing import NamedTuple, TypeAlias, get_args
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.results import TokenRules
 
 _BENEATH = "\N{HORIZONTAL ELLIPSIS}"
 """Added to a prefix to make a name that begins with it, and that no rule names exactly."""
@@ -62,6 +64,17 @@ def explain(explained: ExplainedTokens, accessor: str, resource: str, access: Ac
     if not accessor or (not explained.tokens and accessor != "anonymous"):  # for "", the query returns all tokens
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
     return reason_of(explained, next(_expanded(explained), unset), *split_resource(resource), access)
+
+
+def from_own_rules(token: TokenRules) -> ExplainedTokens:
+    """Convert the result of `ResolveToken(with_names=True)`, which names no roles, for `explain`."""
+    sources = tuple(
+        Source(f"policy {policy}" if policy else "an identity", policy, rules)
+        for policy, rules in zip_longest(token.policies, token.rules, fillvalue="")
+    )
+    return ExplainedTokens(
+        token.enabled, token.default, (ExplainedToken(token.accessor, "", token.management, sources),)
+    )
 
 
 def _expanded(explained: ExplainedTokens) -> Iterator[ExplainedToken]:

@@ -129,8 +129,8 @@ class ReleaseLocks(CommandOfLevel5, frozen=True, tag="ln"):
 
 
 class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
-    """Take a lock from its holder, for an operator. The result is Done(ok=False) if no session holds
-    it, or not with this token.
+    """Take a lock from its holder. The result is Done(ok=False) if no session holds it, or not with
+    this token.
 
     From then on no write with its token is accepted. Others get the lock when the holder must know
     of it: after the `ReleaseLocks` of its session, or after the session's TTL. The holder learns of
@@ -153,6 +153,16 @@ class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
     end_delay: Annotated[bool, since(19)] = False
     """End the delay after past holders that are known to have stopped, and spare the present holders.
     The result is Done(ok=False) if there is no such delay."""
+
+    @property
+    def names_grant(self) -> bool:
+        """Whether the command can affect only one holder, which it names."""
+        return not self.end_delay and bool(self.if_session if self.of_key else self.token)
+
+    @property
+    def resources(self) -> tuple[tuple[str, str], ...]:
+        """The resources and names that a token without `operator:write` must be allowed to write."""
+        return (("key", self.name),) if self.of_key else (("lock", self.name), ("key", f"{self.name}/.lock"))
 
     def for_log(self) -> ForceLockRelease:
         return msgspec.structs.replace(self, if_session="")

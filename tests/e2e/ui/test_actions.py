@@ -13,6 +13,7 @@ from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.select import Select
 
 from coordd.client import Client
+from coordd.errors import LockLostError
 from coordd_cli.core.parsing.values import milliseconds
 from tests.e2e.ui.browser import DevCluster, Page, dev
 from tests.support.oidc_provider import CLIENT_ID, oidc_provider
@@ -150,6 +151,19 @@ def test_read_only_token_is_not_offered_a_release(page: Page, cluster: DevCluste
     with client.lock("viewed"):
         page.open("locks")
         wait_for(lambda: "viewed" in page.text() and "Release…" not in page.text(), "the lock without a button")
+
+
+def test_team_is_offered_the_release_of_its_own_locks(page: Page, cluster: DevCluster, client: Client) -> None:
+    rules = 'lock_prefix "team-" { policy = "write" } key_prefix "team-shop/" { policy = "write" }'
+    cluster.put("/v1/acl/policy", {"Name": "shop", "Rules": rules})
+    page.use_token(cluster.put("/v1/acl/token", {"Policies": [{"Name": "shop"}]})["SecretID"])
+    with client.lock("team-pay/shared"), contextlib.suppress(LockLostError), client.lock("team-shop/nightly"):
+        page.open("locks?filter=team-")
+        page.wait_for_text("team-pay/shared", "team-shop/nightly")
+        wait_for(lambda: page.text().count("Release…") == 1, "the button of the team's lock")
+        page.open_dialog("Release…")
+        page.driver.find_element(By.CSS_SELECTOR, "dialog input").send_keys("it hangs", Keys.ENTER)
+        page.wait_for_text("team-shop/nightly was taken from its holder")
 
 
 def test_overwrite_of_a_concurrent_change_is_a_step_of_its_own(page: Page, client: Client) -> None:

@@ -75,7 +75,7 @@ LISTED = {
     "_preceding:preceding",
     "admit:count_small_tree",
     "admit:space_for",
-    "charge_quota:outgrows_removal",
+    "charge_quota:node_limit_error",
 }
 """The work that may grow, as the calling function and its lookup. The table in server/DESIGN.md names each lookup."""
 LOOKUPS = {name for name, _ in inspect.getmembers(StateView, inspect.isfunction) if not name.startswith("_")}

@@ -45,17 +45,17 @@ def test_node_cannot_outgrow_what_one_command_removes() -> None:
     services = tuple(c.ServiceDefinition(f"s{number}", "web") for number in range(2))
     checks = (c.CheckDefinition("c", "", "passing"),)
     register = c.Register("n1", "10.0.0.1", services=services, checks=checks)
-    assert not state.machine.outgrows_removal(register)
+    assert not state.machine.node_limit_error([register])
     state.done(register)
     session = c.CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
-    assert state.machine.outgrows_removal(session)
-    assert not state.machine.outgrows_removal(register), "it adds no rows"
-    assert not state.machine.outgrows_removal(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    assert state.machine.node_limit_error([session])
+    assert not state.machine.node_limit_error([register]), "it adds no rows"
+    assert not state.machine.node_limit_error([c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())])
     own = c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("s9", "web"),), run=c.AgentRun("r"))
-    assert not state.machine.outgrows_removal(own)
+    assert not state.machine.node_limit_error([own])
     state.close()
     state = StateHarness()
-    assert not state.machine.outgrows_removal(session), "a cluster with few rows has no such node"
+    assert not state.machine.node_limit_error([session]), "a cluster with few rows has no such node"
 
 
 def test_original_cluster_of_a_password_is_kept(state: StateHarness) -> None:

@@ -5,7 +5,7 @@
 The servers authorize both with the caller's token. The holder receives the reason if its client
 supports that (`coordd/state/locks/forced_release.py`). The response is false if the lock is no
 longer held, as when two operators release it at once. With `Token`, or `Session` for a key, it is also
-false if the lock has another holder.
+false if the lock has another holder. A token without `operator:write` must name the holder in that way.
 """
 
 import msgspec

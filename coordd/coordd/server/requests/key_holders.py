@@ -1,4 +1,4 @@
-"""Keeps the forced release of a key from ending a later holder's session.
+"""Keeps a forced release out of the log if the grant that it names is gone.
 
 A key has no fencing token, so the command names the session, and the leader compares it before it
 proposes the command. The applied state decides only if no entry in flight can give the key to
@@ -18,10 +18,12 @@ _FIXSTR = 0xA0
 
 
 def refusal(command: ForceLockRelease, node: Node, proposals: Proposals) -> Done | None:
-    """Return the result of a release whose session does not hold the key, or None. Raises: BusyError."""
+    """Return the result of a release whose grant is gone, or None. Raises: BusyError."""
+    machine, log = node.machine, node.raft.replica.log
+    if command.names_grant and not machine.released_session(command):
+        return Done(machine.applied, ok=False)
     if not command.if_session:
         return None
-    machine, log = node.machine, node.raft.replica.log
     if machine.key_session(command.name) != command.if_session:
         return Done(machine.applied, ok=False)
     appended = map(log.entry, range(machine.applied + 1, log.last + 1))

@@ -67,7 +67,7 @@ def check_command(command: c.Command, size: int) -> None:
         _check_texts(command)
 
 
-def changes_of(command: c.Command) -> Iterable[c.Command | None]:
+def changes_of(command: c.Command) -> list[c.Command | None]:
     """Return the changes in a transaction's steps, or the command itself."""
     return [step.change for step in command.steps] if isinstance(command, c.Transaction) else [command]
 

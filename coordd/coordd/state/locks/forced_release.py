@@ -1,13 +1,15 @@
-"""Forced release: an operator revokes a lock from a holder that may still believe it holds it.
+"""Forced release: revokes a lock from a holder that may still believe it holds it.
 
 The lock is not granted again until the holder acknowledges (`ReleaseLocks`) or its session's TTL
 has passed, by which time a holder that can't renew has stopped. A holder that used `LockAcquire` or
 the lock's key can only notice failed renewals, so its whole session is invalidated. The same
 applies to the holder of a plain locked key (`views.locked_keys`).
 
-The TTL counts from when the command was proposed. The leader renews no session until it is applied
-(`server/requests/writes.py`).
+The TTL counts from when the command was proposed. The leader renews no affected session until it is
+applied (`server/requests/writes.py`).
 """
+
+from typing import NamedTuple
 
 from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease
@@ -21,10 +23,31 @@ from coordd.state.rows import Rows
 from coordd.state.schema import LostLockRow
 
 
-def apply(rows: Rows, command: ForceLockRelease) -> Done:
+class NamedHolder(NamedTuple):
+    session: str
+    loses_session: bool
+
+
+def named_holder(rows: Rows, command: ForceLockRelease) -> NamedHolder | None:
+    """Return the holder of the grant that the command names, or None if that grant is gone."""
+    if not command.of_key:
+        grant = lock_holders.under(rows, command.name, command.token)
+        return None if grant is None else NamedHolder(grant.session, loses_session=not grant.user)
+    row = rows.kv.get(command.name)
+    if row is None or command.token or row.session != command.if_session or not is_locked(row.key, row.session):
+        return None
+    return NamedHolder(row.session, loses_session=True)
+
+
+def validate(command: ForceLockRelease) -> None:
+    """Raises: Refused."""
     if not command.of_key:
         check_name("lock name", command.name)
     check_name("reason", command.reason, length=256)
+
+
+def apply(rows: Rows, command: ForceLockRelease) -> Done:
+    validate(command)
     if command.end_delay:
         return _end_delay(rows, command)
     if command.of_key:

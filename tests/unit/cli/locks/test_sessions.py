@@ -56,6 +56,23 @@ def test_session_of_a_holder_needs_force(cli: Cli, server: SmallCluster, command
     assert sessions(cli) == {"other"}
 
 
+def test_several_sessions_are_destroyed_at_once(cli: Cli) -> None:
+    assert cli("session", "destroy", "mine", "other") == "session mine has ended\nsession other has ended\n"
+    assert sessions(cli) == set()
+
+
+def test_list_shows_the_creator_last(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    restricted = with_token(cli, server, tmp_path)
+    server.seed(AclSetToken("job-id", hash_of("job"), description="nightly job"))
+    server.seed(CreateSession("leaked", "n1", node_checks=(), owner="job-id"))
+    assert restricted.stdout("session", "list").splitlines()[1].endswith(" job-id")
+    (tmp_path / "token").write_text("root")
+    heading, leaked, *_ = restricted.stdout("session", "list").splitlines()
+    assert (heading.split()[-1].lower(), leaked.split()[-2:]) == ("creator", ["nightly", "job"])
+    rows = json.loads(restricted.stdout("session", "list", "-o", "json"))
+    assert [row["creator"] for row in rows] == ["job-id", "", ""]
+
+
 def test_advised_release_spares_the_other_holders(cli: Cli, server: SmallCluster) -> None:
     for name in ("other", "mine"):
         server.seed(AcquireLocks(name, SHARED))

@@ -8,7 +8,7 @@ from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, 
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.state.limits import Limits
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import RequestHarness, run_until
+from tests.support.server.harness import RequestHarness, code, run_until
 from tests.unit.server.acl_setup import hashed
 
 
@@ -169,10 +169,54 @@ def test_node_cannot_hold_more_than_can_be_removed_with_it(
             server.request(write(c.CreateSession(f"lock{number}", "", ttl_ms=9_000, node_checks=())), token=ROOT),
             Written,
         )
-        assert not server.node.machine.outgrows_removal(c.CreateSession("next", "", ttl_ms=9_000, node_checks=()))
+        assert not server.node.machine.node_limit_error([c.CreateSession("next", "", ttl_ms=9_000, node_checks=())])
     own = c.Register("n1", "", services=(c.ServiceDefinition("w6", "web"),), skip_node_update=True, run=c.AgentRun("r"))
-    assert not server.node.machine.outgrows_removal(own)
+    assert not server.node.machine.node_limit_error([own])
     assert server.request(write(c.Deregister("n1")), token=ROOT) == Written(c.Done(server.node.machine.applied))
+
+
+def with_two_teams(server: RequestHarness) -> None:
+    """Register the node n1, and the tokens shop and pay. Each token's secret is its accessor."""
+    server.write_all(
+        c.AclBootstrap("root", hashed(ROOT)),
+        c.AclPutPolicy("own", '{"session": {"@own": "write"}}'),
+        *(c.AclPutToken(team, hashed(team), ("own",)) for team in ("shop", "pay")),
+        *(c.Register(node, "10.0.0.1") for node in ("n1", "n2")),
+        token=ROOT,
+    )
+
+
+def create_sessions(server: RequestHarness, team: str, count: int, node: str = "n1") -> str:
+    """Create sessions in one command, and return the error, or ""."""
+    sessions = [c.CreateSession(f"{server.last_index}-{number}", node, node_checks=()) for number in range(count)]
+    command = sessions[0] if count == 1 else c.Transaction(tuple(c.Step(change=session) for session in sessions))
+    reply = server.request(write(command), token=team)
+    assert code(reply) in ("Written", "invalid"), reply
+    return reply.text if isinstance(reply, Error) else ""
+
+
+@pytest.mark.slow
+def test_leaked_sessions_leave_room_for_other_tokens(server: RequestHarness) -> None:
+    with_two_teams(server)
+    assert not any(create_sessions(server, "shop", 50) for _ in range(140)), "one token may have 7,000 sessions"
+    assert not any(create_sessions(server, "shop", 50) for _ in range(9))
+    assert "this token has 7450 sessions on node 'n1'" in create_sessions(server, "shop", 51)
+    assert not create_sessions(server, "shop", 50)
+    assert "at most 64 once a node has 7500 services, checks and sessions" in create_sessions(server, "shop", 1)
+    assert not create_sessions(server, "shop", 1, "n2")
+    assert not create_sessions(server, "pay", 60, "n2")
+    assert not create_sessions(server, "pay", 60)
+    assert "this token has 60 sessions" in create_sessions(server, "pay", 5)
+    assert not create_sessions(server, "pay", 4)
+    assert "this token has 64 sessions" in create_sessions(server, "pay", 1)
+
+
+def test_transaction_cannot_take_a_node_past_its_limit(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    with_two_teams(server)
+    monkeypatch.setattr(server.node.machine._rows, "limits", Limits(rows_for_one_command=8))
+    assert not create_sessions(server, "shop", 5)
+    assert "can be removed with it, which is 8" in create_sessions(server, "pay", 4)
+    assert not create_sessions(server, "pay", 3)
 
 
 def test_sessions_are_renewed_together(server: RequestHarness) -> None:

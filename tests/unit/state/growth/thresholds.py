@@ -56,7 +56,7 @@ CROSSED = {
     "locks/holders.py:end",
     "locks/locks.py:_take",
     "machine/applier.py:_command",
-    "services/catalog.py:outgrows_removal",
+    "services/catalog.py:node_limit_error",
 }
 """Functions that compare the size of a table with a threshold which is lowered above."""
 EXEMPT = {
