@@ -50,7 +50,7 @@ def test_team_releases_its_lock(shop: Cli, server: SmallCluster, commands: list[
     for command in commands:
         server.seed(command)
     release = "lock", "release", "shop/x", "--reason", "it hangs", *options
-    assert "was taken from its holder" in shop(*release)
+    assert shop(*release) == "lock shop/x was taken from its holder\n"
     assert "nobody holds" in shop(*release, status=NOT_FOUND)
 
 
