@@ -58,6 +58,18 @@ def test_node_cannot_outgrow_what_one_command_removes() -> None:
     assert not state.machine.node_limit_error([session]), "a cluster with few rows has no such node"
 
 
+def test_last_quarter_of_a_node_is_for_tokens_with_few_sessions() -> None:
+    state = StateHarness(limits=Limits(rows_for_one_command=100))
+    state.done(c.Register("n1", "10.0.0.1"))
+    leaked = [c.CreateSession(f"s{number}", "n1", node_checks=(), owner="shop") for number in range(76)]
+    assert not state.machine.node_limit_error(leaked[:75])
+    for session in leaked[:75]:
+        state.done(session)
+    assert "this token has 75 sessions" in state.machine.node_limit_error(leaked[75:])
+    assert not state.machine.node_limit_error([c.CreateSession("other", "n1", node_checks=(), owner="pay"), None])
+    state.close()
+
+
 def test_original_cluster_of_a_password_is_kept(state: StateHarness) -> None:
     salts = state.machine._rows.password_salts
     for cluster in ("c1", "c2"):
