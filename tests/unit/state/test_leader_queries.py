@@ -1,6 +1,7 @@
 """Lookups that a server makes in its state machine for its own tasks."""
 
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.keyspace import SetHistory
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.file.checkpoint import log_bytes
@@ -59,7 +60,7 @@ def test_node_cannot_outgrow_what_one_command_removes() -> None:
 
 
 def test_last_quarter_of_a_node_is_for_tokens_with_few_sessions() -> None:
-    state = StateHarness(limits=Limits(rows_for_one_command=100))
+    state = StateHarness(limits=Limits(rows_for_one_command=100), level=levels.SUPPORTED)
     state.done(c.Register("n1", "10.0.0.1"))
     leaked = [c.CreateSession(f"s{number}", "n1", node_checks=(), owner="shop") for number in range(76)]
     assert not state.machine.node_limit_error(leaked[:75])

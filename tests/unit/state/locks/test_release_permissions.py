@@ -7,6 +7,7 @@ import pytest
 from coordd.access.authorizer import Authorizer
 from coordd.access.policy import load_policy
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.lock import AcquireLocks, ForceLockRelease, WantedLock
 from tests.support.state.harness import StateHarness, hashed
 
@@ -15,11 +16,12 @@ TEAM = {"lock_prefix": {"shop/": "write"}, "key_prefix": {"shop/": "write"}, "se
 
 @pytest.fixture
 def releases(state: StateHarness) -> dict[str, ForceLockRelease]:
+    state.raise_level(levels.SUPPORTED)
     state.done(c.AclBootstrap("root", hashed("root")))
     state.done(c.Register("n1", "192.0.2.1"))
     for session in ("native", "consul", "mixed"):
         state.done(c.CreateSession(session, "n1", node_checks=(), owner="root"))
-    state.apply(AcquireLocks("native", (WantedLock("shop/native"),)))
+    state.run(AcquireLocks("native", (WantedLock("shop/native"),)))
     token = state.machine.applied
     for key, session in (("shop/consul", "consul"), ("shop/mixed", "mixed"), ("pay/mixed", "mixed")):
         state.done(c.KvPut(key, b"", acquire=session))
