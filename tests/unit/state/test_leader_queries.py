@@ -1,6 +1,7 @@
 """Lookups that a server makes in its state machine for its own tasks."""
 
 from coordd.messages import command as c
+from coordd.messages import levels
 from coordd.messages.keyspace import SetHistory
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.file.checkpoint import log_bytes
@@ -45,17 +46,29 @@ def test_node_cannot_outgrow_what_one_command_removes() -> None:
     services = tuple(c.ServiceDefinition(f"s{number}", "web") for number in range(2))
     checks = (c.CheckDefinition("c", "", "passing"),)
     register = c.Register("n1", "10.0.0.1", services=services, checks=checks)
-    assert not state.machine.outgrows_removal(register)
+    assert not state.machine.node_limit_error([register])
     state.done(register)
     session = c.CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
-    assert state.machine.outgrows_removal(session)
-    assert not state.machine.outgrows_removal(register), "it adds no rows"
-    assert not state.machine.outgrows_removal(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    assert state.machine.node_limit_error([session])
+    assert not state.machine.node_limit_error([register]), "it adds no rows"
+    assert not state.machine.node_limit_error([c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())])
     own = c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("s9", "web"),), run=c.AgentRun("r"))
-    assert not state.machine.outgrows_removal(own)
+    assert not state.machine.node_limit_error([own])
     state.close()
     state = StateHarness()
-    assert not state.machine.outgrows_removal(session), "a cluster with few rows has no such node"
+    assert not state.machine.node_limit_error([session]), "a cluster with few rows has no such node"
+
+
+def test_last_quarter_of_a_node_is_for_tokens_with_few_sessions() -> None:
+    state = StateHarness(limits=Limits(rows_for_one_command=100), level=levels.SUPPORTED)
+    state.done(c.Register("n1", "10.0.0.1"))
+    leaked = [c.CreateSession(f"s{number}", "n1", node_checks=(), owner="shop") for number in range(76)]
+    assert not state.machine.node_limit_error(leaked[:75])
+    for session in leaked[:75]:
+        state.done(session)
+    assert "this token has 75 sessions" in state.machine.node_limit_error(leaked[75:])
+    assert not state.machine.node_limit_error([c.CreateSession("other", "n1", node_checks=(), owner="pay"), None])
+    state.close()
 
 
 def test_original_cluster_of_a_password_is_kept(state: StateHarness) -> None:
