@@ -66,6 +66,7 @@ from tests.unit.state import (
     story_join_policies,
     story_revocations,
     story_session_owners,
+    story_teams,
 )
 from tests.unit.state.random_logs import random_command, random_steps
 
@@ -901,7 +902,7 @@ STORY += [  # from level 17 on, a leader accepts the settings of a browser login
 STORY += [*story_history_cap.STORY, *story_join_policies.STORY, *story_session_owners.STORY]  # level 18
 _WITH_AUTHOR = range(len(STORY), len(STORY) + len(story_authors.STORY))
 STORY += story_authors.STORY
-STORY += story_revocations.STORY  # level 19
+STORY += [*story_revocations.STORY, *story_teams.STORY]  # level 19
 VERSIONS_RESTORE = ClearRestore(), BeginRestore("v", ArchiveInfo(1, 1, 0, 1, False)), FinishRestore("v", 0)
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

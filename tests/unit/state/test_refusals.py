@@ -38,6 +38,7 @@ ADDED_LATER: set[Reason] = {
     Conflict.MOVES_VERSIONED_KEYS,
     Conflict.QUOTA_IN_GROUP,
     Conflict.QUOTA_OVERLAPS,
+    Conflict.TOKEN_NAME_IN_USE,
     Conflict.VERSIONS_IN_GROUP,
     Denied.JOIN_POLICIES_DELETED,
     Denied.JOIN_TOKEN_CHANGED,

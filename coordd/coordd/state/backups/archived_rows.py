@@ -19,6 +19,7 @@ from coordd.messages.archive import Portion
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.command import CheckStatus, FieldValue, SessionBehavior
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.key_quotas import MAX_BYTES, MIN_BYTES
 from coordd.messages.key_versions import Action
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.prepared_query import PreparedQuery
@@ -77,6 +78,7 @@ displays those columns skips malformed values."""
 _COUNTER = range(1 << 62)
 _RANGES: Mapping[str, Mapping[str, range]] = {
     "key_changes": {"versions": _COUNTER},
+    "key_quotas": {"max_bytes": range(MIN_BYTES, MAX_BYTES + 1), "used": _COUNTER, "lowest": _COUNTER},
     "key_versions": {"number": _COUNTER[1:], "is_current": range(2)},
     "version_epochs": {"epoch": _COUNTER},
     "versioned_prefixes": dict.fromkeys(("keep", "max_age_ms", "max_bytes", "versions", "bytes"), _COUNTER),

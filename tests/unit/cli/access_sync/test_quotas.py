@@ -75,7 +75,7 @@ def test_jobs_get_one_mib_unless_a_quota_covers_them(site: Site) -> None:
     ],
 )
 def test_refusal_comes_before_any_write(site: Site, monkeypatch: pytest.MonkeyPatch, text: str, cause: str) -> None:
-    monkeypatch.setattr(quotas, "MAX_QUOTAS", 4)
+    monkeypatch.setattr(quotas, "KEY_QUOTAS", quotas.KEY_QUOTAS._replace(size=4))
     for prefix in ("pay/cache/", "w"):
         site.server.seed(SetQuota(prefix, MIB))
     assert re.search(cause, site.sync(SHOP + text, "--apply", status=2))

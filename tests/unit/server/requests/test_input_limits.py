@@ -17,6 +17,7 @@ from coordd.messages.acl import AclSetPolicy, AclSetToken
 from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.messages.key_quotas import SetQuota
 from coordd.messages.key_versions import EnableVersions
 from coordd.messages.lock import LockUser, WantedLock
 from coordd.messages.renewals import Renewal
@@ -99,6 +100,7 @@ CASES = (
     Case(limits.LOCKS_PER_REQUEST, LARGE, lambda n: c.ReleaseLocks("s", ("l",) * n), is_counted_first=True),
     Case(limits.KEY_VERSIONS, LARGE, lambda n: EnableVersions("k", keep=n)),
     Case(limits.VERSIONED_PREFIXES, LARGE, lambda n: [EnableVersions(str(number)) for number in range(n)]),
+    Case(limits.KEY_QUOTAS, LARGE, lambda n: [SetQuota(f"{number}/", 1 << 20) for number in range(n)]),
     Case(limits.LOCK_PURPOSE, LARGE, lambda n: c.AcquireLocks("s", (WantedLock("l"),), user=LockUser(purpose="p" * n))),
     Case(limits.SESSION_NAME, LARGE, lambda n: c.CreateSession("t", "n1", "s" * n, node_checks=())),
     Case(limits.SESSION_CHECKS, LARGE, lambda n: c.CreateSession("t", "n1", node_checks=("up",) * n)),
