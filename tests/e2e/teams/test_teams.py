@@ -113,10 +113,7 @@ def assign_hosts(site: Site) -> None:
     ticket = setup_guide.ticket_in(site.alpha.shell(snippet(*section)), "agent")
     setup_guide.run(site.pay.host, "coordctl setup agent", ticket)
     site.shop.host.shell("coordctl services deregister web")
-    (accessor,) = re.findall(
-        r"^(\S+) .*The agent of node h1", site.alpha.shell("coordctl acl token list"), re.MULTILINE
-    )
-    site.alpha.shell(snippet(*section, "ACCESSOR").replace("ACCESSOR", accessor))
+    site.alpha.shell(snippet(*section, "--node h1"))
 
 
 def start_programs(site: Site, team: Team) -> None:
@@ -238,3 +235,22 @@ def test_second_sync_writes_nothing_and_the_timeline_names_the_authors(site: Sit
     for session in site.sessions(site.shop):
         site.shop.host.shell(f"coordctl session destroy --force {session}")
     assert re.search(r"shop/job .* shop-ci", site.alpha.shell(snippet(PAGE, "See who changed what")))
+
+
+def test_team_solves_its_own_problems(site: Site) -> None:
+    section, host = (PAGE, "Solve a team's own problems"), site.pay.host
+    assert "pay-vault" in host.shell(snippet(*section, "--team").replace("shop", "pay"))
+    assert "64 MiB" in host.shell(snippet(*section, "quota list"))
+    assert "denied" in site.shop.host.shell(snippet(*section, "acl why"), 4)
+    host.shell(snippet(*section, "lock release").replace("shop/nightly", "pay/job"))
+    wait_for(lambda: "it hangs" in host.shell("cat programs.log"), "the job to stop")
+
+
+def test_revert_in_ci_keeps_the_deployed_secret(site: Site) -> None:
+    section, alpha = (PAGE, "Sync from CI"), site.alpha
+    alpha.shell(f"cat > access/ci.toml <<'EOF'\n{snippet(*section)}EOF")
+    alpha.shell("coordctl acl sync access/ --apply --secrets tokens/; mv tokens /srv/tokens")
+    job = f"(set -e; export COORD_TOKEN_FILE=/srv/tokens/access-sync.token\n{snippet(*section, '--prune')})"
+    for edit, status in (("s/token.shop-ci/token.shpo-ci/", 403), ("s/token.shpo-ci/token.shop-ci/", 200)):
+        alpha.shell(f"sed -i {edit} access/teams.toml; {job}")
+        wait_for(lambda status=status: site.shop.http("GET", "v1/kv/shop/limit")[0] == status, f"status {status}")
