@@ -3,20 +3,20 @@
 from collections.abc import Mapping, Sequence
 
 _MIB = 1024 * 1024
-DISK_FULL = "disk full"
 BACKUP_OVERDUE_S = 26 * 3600
 """The threshold of the alert CoorddBackupOverdue."""
 
 
-def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> list[str]:
-    """Return one message per problem of a server. A missing metric is not a problem."""
+def problems_of(name: str, figures: Mapping[str, str | int | float | bool], about_disk: str = "") -> list[str]:
+    """Return one message per problem of a server. A missing metric is not a problem. The message of a full disk ends
+    with `about_disk`."""
     lacks, missing, ahead = (
         float(figures.get(key, 0)) for key in ("disk_lacks_bytes", "entries_forgotten", "clock_ahead_seconds")
     )
     problems = []
     if figures.get("disk_full"):
         needed = f"{lacks / _MIB:.1f} MiB more are free" if lacks else "some space is free"
-        problems.append(f"{name}: {DISK_FULL}, writes are refused there until {needed}")
+        problems.append(f"{name}: disk full, writes are refused there until {needed}{about_disk}")
     if figures.get("identity_conflict"):
         problems.append(
             f"{name}: two hosts have used its identity, with copies of one data directory, and the leader ignores the one"
