@@ -70,6 +70,12 @@ def test_remnant_has_no_name_and_no_grants_and_expires_within_seven_days(site: S
     assert not any(token[field] for token in (first, second) for field in ("name", "policies", "management"))
 
 
+def test_update_of_a_remnant_is_refused(site: Site) -> None:
+    site.apply(SHOP + PAY)
+    site.apply(SHOP, "--prune")
+    assert "was pruned" in site.admin("acl", "token", "update", remnants(site)[0]["accessor"], "--management", status=2)
+
+
 def test_token_that_no_sync_created_is_restored_only_by_its_own_secret(site: Site) -> None:
     site.apply(SHOP)
     secret = json.loads(site.admin.stdout("acl", "token", "create", "--name", "ci", "-o", "json"))["secret"]
