@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.claims import Identity, mappings_digest
+from coordd.access.claims import LIST_MAPPINGS, VALUE_MAPPINGS, Identity, mappings_digest
 from coordd.access.login_links import resolve_links
 from coordd.access.logins import Bound, Link, bound, grants_of, links_of
 from coordd.client.request_types import expect
@@ -36,6 +36,8 @@ from coordd_cli.core.render import listed
 
 _NONE = Permissions(False, frozenset())
 _MAX_PASSES = 3
+_REMAPPED = "the claim mappings have changed since the login"
+"""The stored claims may then mean something else, so they restore no grants."""
 
 
 class Change(NamedTuple):
@@ -43,10 +45,6 @@ class Change(NamedTuple):
     claims: LoginClaims
     links: frozenset[Link]
     deletes: bool
-
-    @property
-    def only_removes(self) -> bool:
-        return self.links <= _held(self.token)
 
     def step(self) -> Step:
         held, who = _held(self.token), _label(self.token)
@@ -93,9 +91,10 @@ def changes(snapshot: Snapshot, target: Target, declared: Collection[Key], *, re
             if (alike := (key, msgspec.msgpack.encode(claims))) not in decisions:
                 decisions[alike] = _decide(before, after, key, claims)
             decision = decisions[alike]
-            if held != decision.links:
-                changed.append(Change(token, decision.claims, decision.links, decision.deletes))
-                doubt = decision.doubt if held - decision.links else ""
+            links = decision.links & held if decision.doubt == _REMAPPED else decision.links
+            if held != links:
+                changed.append(Change(token, decision.claims, links, decision.deletes))
+                doubt = decision.doubt if held - links else ""
         if doubt and not revoke:
             doubts.append(f"login {token.accessor} ({_label(token)}): {doubt}")
     if doubts:
@@ -104,9 +103,16 @@ def changes(snapshot: Snapshot, target: Target, declared: Collection[Key], *, re
     return changed
 
 
-def after_removals(snapshot: Snapshot, changed: Sequence[Change]) -> Snapshot:
-    """Return the snapshot as it is after the changes that only remove grants, which a sync writes first."""
-    tokens = {change.token.accessor: change.granted() for change in changed if change.only_removes}
+def removals(changed: Sequence[Change]) -> list[Change]:
+    """Return the part of each change that removes grants, which a sync writes first."""
+    return [
+        change._replace(links=change.links & held) for change in changed if (held := _held(change.token)) - change.links
+    ]
+
+
+def applied(snapshot: Snapshot, changed: Sequence[Change]) -> Snapshot:
+    """Return the snapshot as it is after these changes."""
+    tokens = {change.token.accessor: change.granted() for change in changed}
     return replace_fields(snapshot, tokens=[tokens.get(token.accessor, token) for token in snapshot.tokens])
 
 
@@ -192,12 +198,28 @@ class _State:
         """Return the links that the rules name for these claims, and the links that a new login would get."""
         absent = frozenset(claims.absent_values), frozenset(claims.absent_lists)
         who = Identity(claims.values, claims.lists, *absent, claims.unreadable_values, claims.unreadable_lists)
-        declared = method.binding_rules if isinstance(method := self.objects.get(key), Method) else ()
-        rules = (BindingRuleInfo("", "", rule.bind_type, rule.bind_name, rule.selector, "", 0, 0) for rule in declared)
+        rules = _decidable_rules(method, who) if isinstance(method := self.objects.get(key), Method) else ()
         named, links = Bound(Grants(), ()), []
         with suppress(DeniedError):
             links = resolve_links(self, named := bound(rules, who, ""), who)
         return {*links_of(named.grants, named.roles)}, {*links_of(*grants_of(links, ""))}
+
+
+def _decidable_rules(method: Method, who: Identity) -> Iterator[BindingRuleInfo]:
+    """Yield the rules that need no claim that was mapped after the login. If such a claim counted as empty,
+    it would pass a selector that excludes."""
+    mapped = {name.lower(): targets for name, targets in method.config.items() if targets}
+    values, lists = (
+        dict.fromkeys({*mapped.get(setting.lower(), {}).values()} - stored.keys(), "")
+        for setting, stored in ((VALUE_MAPPINGS, who.value), (LIST_MAPPINGS, who.list))
+    )
+    probe = Identity(who.value, who.list, frozenset(values), frozenset(lists), values, lists)
+    for declared in method.binding_rules:
+        rule = BindingRuleInfo("", "", declared.bind_type, declared.bind_name, declared.selector, "", 0, 0)
+        with suppress(DeniedError):
+            if values or lists:
+                bound([rule], probe, "")
+            yield rule
 
 
 class _Decision(NamedTuple):
@@ -223,7 +245,7 @@ def _decide(before: _State, after: _State, key: Key, claims: LoginClaims) -> _De
         return _Decision(claims, kept, True, "it is deleted, because the default policy would lift its denials")
     method, doubt = after.objects[key], ""
     if isinstance(method, Method) and mappings_digest(method.config) != claims.mappings:
-        doubt = "the claim mappings have changed since the login"
+        doubt = _REMAPPED
     elif lost and (others := (links | (named - before.bind(key, claims)[0])) - original):
         doubt = "the rules now bind it to {} {}, which only a new login gets".format(*min(others))
     return _Decision(claims, kept, False, doubt)

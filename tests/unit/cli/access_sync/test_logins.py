@@ -114,6 +114,37 @@ def test_doubtful_loss_needs_the_option(site: Site, edited: str, reason: str) ->
     assert writable(job) == PAY
 
 
+def test_leaver_regains_nothing_under_other_mappings(site: Site) -> None:
+    site.apply(files(ANN))
+    ann = log_in(site, "ann", email="ann@example.com")
+    site.apply(files())
+    site.apply(files(('value.user != "ann@example.com"', "policy", "pay"), user="email"))
+    assert writable(ann) == []
+    site.apply(files(ANN))
+    assert writable(ann) == PAY
+
+
+@pytest.mark.parametrize("selector", ["value.org != external", '"external" not in list.orgs', '"org" not in value'])
+def test_claim_that_was_mapped_after_the_login_does_not_count_as_empty(site: Site, selector: str) -> None:
+    def with_more_mappings(*rules: Rule) -> str:
+        return files(*rules).replace("team = ", 'org = "org", team = ').replace("groups = ", 'orgs = "orgs", groups = ')
+
+    site.apply(files(ANN, SHOP))
+    ann, exclusion = log_in(site, "ann", groups=["shop"], org="external", orgs=["external"]), (selector, *ANN[1:])
+    assert "login ann" not in site.apply(with_more_mappings(ANN, SHOP, exclusion))
+    assert "mappings have changed" in site.apply(with_more_mappings(SHOP, exclusion), status=2)
+    site.apply(with_more_mappings(SHOP, exclusion), "--revoke-logins")
+    assert writable(ann) == ["shop/a"]
+
+
+def test_login_that_regains_one_grant_loses_another_before_that_is_widened(site: Site) -> None:
+    site.apply(files(ANN, SHOP))
+    ann = log_in(site, "ann", groups=["shop"])
+    site.apply(files(SHOP))
+    assert "login gains" not in site.apply(files(ANN).replace('"shop/"', '""'))
+    assert writable(ann) == PAY
+
+
 def test_changed_mappings_alone_change_no_login(site: Site) -> None:
     site.apply(files(NOMAD))
     log_in(site, "job", team="pay")
