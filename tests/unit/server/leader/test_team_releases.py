@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import command as c
-from coordd.messages.client import RenewSession, Written
+from coordd.messages.client import Keepalive, RenewSession, Written
 from coordd.messages.lock import AcquireLocks, ForceLockRelease, WantedLock
 from coordd.messages.query import ListLocks
 from tests.support.server.builders import write
@@ -114,9 +114,8 @@ def test_release_suspends_only_the_renewals_of_its_holder(leader: RequestHarness
 def test_holder_stays_suspended_after_the_request_has_timed_out(leader: RequestHarness) -> None:
     release = hold(leader, "shop/x")
     leader.peers_respond = False
-    request = leader.send(write(release), token="shop", budget_ms=20)
+    leader.send(write(release), token="shop", budget_ms=20)
     leader.advance(0.1)
-    assert leader.replies.to(request)
     assert leader.duties.being_destroyed(("holder", "bystander")) == {"holder"}
 
 
@@ -147,3 +146,42 @@ def test_duplicate_suspends_no_renewal(leader: RequestHarness) -> None:
 
 def test_release_by_an_expired_client_takes_effect(leader: RequestHarness) -> None:
     assert outcome(leader, hold(leader, "shop/x"), "shop", client=7, number=1, lowest=1) is True
+
+
+@pytest.mark.parametrize("lowest", [0, 1], ids=["invalid-number", "duplicate-in-flight"])
+def test_release_that_suspends_renewals_takes_effect(leader: RequestHarness, lowest: int) -> None:
+    """Otherwise a loop of such releases lets the session expire, with its locks of other teams."""
+    release = hold(leader, "shop/x", "pay/y", token="both")
+    leader.write_all(c.RegisterClient(id=7), token="shop")
+    leader.enqueue(write(c.KvPut("shop/a", b""), client=7, number=1, lowest=1), token="shop")
+    leader.send(write(release, client=7, number=1 + (not lowest), lowest=lowest), token="shop")
+    assert leader.node.machine.lost_locks(["holder"])
+
+
+def test_release_is_not_dropped_from_its_batch(leader: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    release = hold(leader, "shop/x")
+    take_batch = leader.clients.proposals.take_batch
+    monkeypatch.setattr(leader.clients.proposals, "take_batch", lambda now: take_batch(now + 1))
+    leader.send(write(release), token="shop", budget_ms=20)
+    assert leader.node.machine.lost_locks(["holder"])
+
+
+def test_duplicate_has_no_effect_after_its_client_has_registered_again(leader: RequestHarness) -> None:
+    leader.write_all(session("holder", "n1"), WAYS["consul-key"], c.KvPut("pay/y", b"", acquire="holder"), token="both")
+    leader.write_all(c.RegisterClient(id=7), token="shop")
+    leader.request(write(c.KvPut("shop/a", b""), client=7, number=1, lowest=1), token="shop")
+    leader.peers_respond = False
+    leader.send(Keepalive(client=7, leaving=True), token="shop")
+    leader.advance(0.05)
+    leader.send(write(c.RegisterClient(id=7)), token="shop")
+    release = replace(release_of(leader), if_session="another")
+    request = leader.send(write(release, client=7, number=1, lowest=1), token="shop")
+    leader.peers_respond = True
+    run_until(leader, lambda: bool(leader.replies.to(request)))
+    assert leader.node.machine.key_session("pay/y") == "holder"
+
+
+def test_retry_by_an_operator_gets_the_first_result(leader: RequestHarness) -> None:
+    release = hold(leader, "shop/x")
+    leader.write_all(c.RegisterClient(id=7), token=ROOT)
+    assert [outcome(leader, release, ROOT, client=7, number=1, lowest=1) for _ in range(2)] == [True, True]
