@@ -25,7 +25,9 @@ def team_items(
     """
     unfiltered = replies._replace(unhealthy=_unfiltered(replies.unhealthy), marks=_unfiltered(replies.marks))
     items = [
-        _NO_LEADER if item.is_missing_leader else item for item in items_of(unfiltered, now) if _concerns(team, item)
+        _NO_LEADER if item.is_missing_leader else item.requiring(["quota"])
+        for item in items_of(unfiltered, now)
+        if _concerns(team, item)
     ]
     items += _hidden(team, rules)
     notes = []

@@ -37,3 +37,26 @@ def test_old_coordctl_reads_an_overdue_job_from_a_new_agent(tmp_path: Path) -> N
     for done, subkind in ((old, None), (new, "job")):
         (row,) = (row for row in json.loads(done.stdout)["items"] if row["name"] == "shop/export")
         assert (row["level"], row["kind"], row.get("subkind")) == ("problem", "service", subkind)
+
+
+def test_filters_report_the_rows_that_an_old_agent_lacks(tmp_path: Path) -> None:
+    (tmp_path / "old").mkdir()
+    with ServerCluster(tmp_path, 1) as cluster:
+        cluster.bootstrap()
+        with AgentProcess(cluster, "h1", source=unpack(tmp_path / "old")) as agent:
+            agent.start()
+            run_coordctl(cluster, "kv", "quota", "set", "shop/", "--max-mib", "1")
+            run_coordctl(cluster, "kv", "put", ".jobs/shop/export", '{"due": 4000000000}')
+            codes = [
+                subprocess.run(
+                    [sys.executable, "-m", "coordd_cli.main", "status", option],
+                    env=cluster.environment | {"COORD_SERVERS": ""} | connection,
+                    timeout=TIMEOUT_S,
+                ).returncode
+                for connection, options in (
+                    ({"COORD_AGENT": f"ipc://{agent.socket}"}, ("--kind=quota", "--team=shop")),
+                    ({"COORD_HTTP": agent.http}, ("--kind=quota", "--team=shop", "--kind=job")),
+                )
+                for option in options
+            ]
+    assert codes == [4] * 5

@@ -89,6 +89,12 @@ def test_unreadable_part_is_unknown(cli: Cli, server: SmallCluster, tmp_path: Pa
     assert rows(with_rules(cli, server, tmp_path, TEAM | rules), 4)[0] == ("unknown", kind, "")
 
 
+def test_unreadable_jobs_are_unknown_if_requested(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    shop = with_rules(cli, server, tmp_path, TEAM | {"key_prefix": {"shop/": "write"}})
+    assert ("note", "job", "") in rows(shop, 0)
+    assert rows(shop, 4, "--kind", "job") == [("unknown", "job", "")]
+
+
 def test_unreadable_services_of_other_teams_do_not_matter(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     assert rows(with_rules(cli, server, tmp_path, TEAM | {"service": {"pay": "deny"}}), 0) == HEALTHY
 
