@@ -57,7 +57,8 @@ def _concerns(team: str, item: Item) -> bool:
         case "service":
             return item.name in ("", team) or item.name.startswith(f"{team}-")
         case "quota":
-            return not item.name or item.name.startswith((f"{team}/", f"/{team}/", f"{jobs.PREFIX}{team}/"))
+            covers_team = f"{team}/".startswith(item.name)  # true for a row without a name too
+            return covers_team or item.name.startswith((f"{team}/", f"/{team}/", f"{jobs.PREFIX}{team}/"))
     return item.shown_kind == "job"  # only the team's jobs were read
 
 

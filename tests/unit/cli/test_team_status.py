@@ -99,6 +99,13 @@ def test_unreadable_services_of_other_teams_do_not_matter(cli: Cli, server: Smal
     assert rows(with_rules(cli, server, tmp_path, TEAM | {"service": {"pay": "deny"}}), 0) == HEALTHY
 
 
+def test_quota_of_a_shorter_prefix_counts(cli: Cli, server: SmallCluster) -> None:
+    register(server, "shop", "passing")
+    server.seed(SetQuota("shop", 1 << 20))
+    fill(server, "shop/")
+    assert rows(cli, 12)[0] == ("problem", "quota", "shop")
+
+
 def test_misspelt_names_are_errors(cli: Cli, server: SmallCluster) -> None:
     register(server, "shop", "passing")
     assert "has no service" in cli("status", "--team", "shpo", status=3)
