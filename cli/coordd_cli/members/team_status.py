@@ -25,7 +25,9 @@ def team_items(
     """
     unfiltered = replies._replace(unhealthy=_unfiltered(replies.unhealthy), marks=_unfiltered(replies.marks))
     items = [
-        _NO_LEADER if item.is_missing_leader else item for item in items_of(unfiltered, now) if _concerns(team, item)
+        _NO_LEADER if item.is_missing_leader else item.requiring(["quota"])
+        for item in items_of(unfiltered, now)
+        if _concerns(team, item)
     ]
     items += _hidden(team, rules)
     notes = []
@@ -55,7 +57,8 @@ def _concerns(team: str, item: Item) -> bool:
         case "service":
             return item.name in ("", team) or item.name.startswith(f"{team}-")
         case "quota":
-            return not item.name or item.name.startswith((f"{team}/", f"/{team}/", f"{jobs.PREFIX}{team}/"))
+            covers_team = f"{team}/".startswith(item.name)  # true for a row without a name too
+            return covers_team or item.name.startswith((f"{team}/", f"/{team}/", f"{jobs.PREFIX}{team}/"))
     return item.shown_kind == "job"  # only the team's jobs were read
 
 

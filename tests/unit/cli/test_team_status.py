@@ -89,8 +89,21 @@ def test_unreadable_part_is_unknown(cli: Cli, server: SmallCluster, tmp_path: Pa
     assert rows(with_rules(cli, server, tmp_path, TEAM | rules), 4)[0] == ("unknown", kind, "")
 
 
+def test_unreadable_jobs_are_unknown_if_requested(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    shop = with_rules(cli, server, tmp_path, TEAM | {"key_prefix": {"shop/": "write"}})
+    assert ("note", "job", "") in rows(shop, 0)
+    assert rows(shop, 4, "--kind", "job") == [("unknown", "job", "")]
+
+
 def test_unreadable_services_of_other_teams_do_not_matter(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     assert rows(with_rules(cli, server, tmp_path, TEAM | {"service": {"pay": "deny"}}), 0) == HEALTHY
+
+
+def test_quota_of_a_shorter_prefix_counts(cli: Cli, server: SmallCluster) -> None:
+    register(server, "shop", "passing")
+    server.seed(SetQuota("shop", 1 << 20))
+    fill(server, "shop/")
+    assert rows(cli, 12)[0] == ("problem", "quota", "shop")
 
 
 def test_misspelt_names_are_errors(cli: Cli, server: SmallCluster) -> None:
