@@ -59,7 +59,7 @@ def _watch(client: Client | HttpClient, held: Lock, wait: float, over: threading
             locks = request_types.expect(result.value, SessionLocks)
             # Even a stale result proves the loss of the grant that it names.
             if forced := [lost for lost in locks.lost if held.tokens.get(lost.name) == lost.token]:
-                client.renewer.lose(held._held(), f"released by an operator ({forced[0].reason})")
+                client.renewer.lose(held._held(), f"released by force ({forced[0].reason})")
                 return
             if not (locks.held or over.is_set()) and _has_ended(client, held.session):
                 client.renewer.lose(held._held(), "its session has ended")

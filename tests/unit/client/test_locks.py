@@ -238,7 +238,7 @@ def test_loss_between_grant_and_first_check_is_reported_at_once() -> None:
     clock = Clock()
     held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
     held.add(hold, list)
-    held.lose(hold, "released by an operator")
+    held.lose(hold, "released by force")
     assert held.take_lost() == [list]
     held.add(hold, dict)
     assert held.take_lost() == [dict]
@@ -332,7 +332,7 @@ def test_session_of_a_lost_lock_can_be_shared_until_its_release() -> None:
     first = new_hold(LockSettings("first"), Clock())
     second, third = (new_hold(LockSettings(name, session=first.session, joins=True), Clock()) for name in "bc")
     held.add(first, list)
-    held.lose(first, "released by an operator")
+    held.lose(first, "released by force")
     assert held.take_lost() == [list]
     held.add(second, list)
     held.remove(first)
@@ -353,7 +353,7 @@ def test_failed_release_is_retried_while_the_session_can_be_shared(is_running: b
     held.remove(released)
     held.add_cleanup(released, list)
     cleanup = held.begin_cleanup(released) if is_running else None
-    held.lose(first, "released by an operator")
+    held.lose(first, "released by force")
     held.take_lost()
     if cleanup is not None:
         held.end_cleanup(cleanup, NoAnswerError("no answer"))
@@ -785,7 +785,7 @@ def test_holder_gets_the_reason_for_a_forced_release(clock: Clock) -> None:
         assert lock.lost.wait(60)
         with pytest.raises(LockLostError, match="repair"):
             lock.check()
-        with pytest.raises(LockLostError, match="before the work was done: released by an operator"):
+        with pytest.raises(LockLostError, match="before the work was done: released by force"):
             lock.__exit__(None, None, None)
         assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 

@@ -1,7 +1,8 @@
 """Applies the binding rules of declared auth methods to the logins that never expire.
 
 Such a login stores its claims and its original grants. It keeps those original grants that a new login with
-the same claims would get, so a revert restores them, and no sync gives it others.
+the same claims would get, so a revert restores them, and no sync gives it others. A login without grants
+expires like a pruned token, so that a much later rule can't revive it by its outdated claims.
 """
 
 from collections import defaultdict
@@ -30,6 +31,7 @@ from coordd_cli.access.sync.plan import Step
 from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, token_declaration
 from coordd_cli.access.sync.target import Target
+from coordd_cli.access.sync.writes import REMNANT_LIFETIME
 from coordd_cli.access.token_options import claims_cell
 from coordd_cli.core.call import Call
 from coordd_cli.core.render import listed
@@ -69,6 +71,7 @@ class Change(NamedTuple):
             grants=token.details.grants,
             roles=tuple(snapshot.roles[name].id for name in token.details.role_names),
             local=token.details.local,
+            expires=0 if self.links else snapshot.time + REMNANT_LIFETIME,
             method=token.details.method,
             cas=token.modify_index,
             claims=self.claims,
@@ -95,6 +98,10 @@ def changes(snapshot: Snapshot, target: Target, declared: Collection[Key], *, re
             if held != links:
                 changed.append(Change(token, decision.claims, links, decision.deletes))
                 doubt = decision.doubt if held - links else ""
+        elif pruned := [link for link in held if link in snapshot.objects and link not in target.objects]:
+            doubt = "--prune deletes its {} {}, and it has no claims by which a revert could restore that".format(
+                *min(pruned)
+            )
         if doubt and not revoke:
             doubts.append(f"login {token.accessor} ({_label(token)}): {doubt}")
     if doubts:
@@ -147,16 +154,26 @@ def finish(call: Call, declared: Collection[Key], *, revoke: bool) -> Iterator[S
     raise ConflictError("the changes are applied, but somebody else keeps changing the logins; run the command again")
 
 
-def note(snapshot: Snapshot, declared: Collection[Key]) -> str:
-    count = sum(key in declared and token.details.claims is None for key, token in _lasting(snapshot))
-    advice = "changed binding rules don't apply to them; `coordctl acl token delete ACCESSOR` revokes one"
-    return f"logins with neither an expiry nor claims: {count:,}; {advice}" if count else ""
+def notes(snapshot: Snapshot, target: Target, declared: Collection[Key]) -> Iterator[str]:
+    """Count the logins to which changed binding rules don't apply."""
+    advice = "`coordctl acl token delete ACCESSOR` revokes one"
+    if count := sum(key in declared and token.details.claims is None for key, token in _lasting(snapshot)):
+        yield f"logins with neither an expiry nor claims: {count:,}; changed binding rules don't apply to them; {advice}"
+    narrowed = {
+        key.name
+        for key, old in snapshot.objects.items()
+        if isinstance(old, Method) and isinstance(new := target.objects.get(key), Method)
+        if set(old.binding_rules) - set(new.binding_rules)
+    }
+    expiring = (token for token in snapshot.unnamed if token.details.expires and token.details.claims is None)
+    if count := sum(token.details.method in narrowed for token in expiring):
+        yield f"logins that keep their grants until they expire: {count:,}; {advice}"
 
 
 def _lasting(snapshot: Snapshot) -> Iterator[tuple[Key, TokenInfo]]:
-    """Yield the logins that never expire, each after the key of its auth method."""
+    """Yield the logins that were created without an expiry, each after the key of its auth method."""
     for token in snapshot.unnamed:
-        if login_method(token) and not token.details.expires:
+        if login_method(token) and (token.details.claims is not None or not token.details.expires):
             yield Key(METHOD, token.details.method), token
 
 

@@ -31,7 +31,7 @@ from coordd_cli.access.sync.declarations import (
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, rule_declaration
 from coordd_cli.access.token_names import Remnant, accessor_of
 
-_REMNANT_LIFETIME = 7 * 86_400 * SECOND
+REMNANT_LIFETIME = 7 * 86_400 * SECOND
 
 
 class Writes:
@@ -88,7 +88,7 @@ class Writes:
 
     def _prune_token(self, name: str) -> acl.AclSetToken:
         """Replace the secret too, because a token that merely lacks grants would get empty lists, not an error."""
-        old, latest = self._snapshot.named[name], self._snapshot.time + _REMNANT_LIFETIME
+        old, latest = self._snapshot.named[name], self._snapshot.time + REMNANT_LIFETIME
         return acl.AclSetToken(
             old.accessor,
             hash_of(secrets.token_urlsafe()),

@@ -168,7 +168,7 @@ def test_prune_refuses_what_an_unnamed_token_uses_and_counts_logins(site: Site) 
     assert "empty directory" in site.apply(METHOD, "--prune", status=2)
     (site.files / "submodule" / ".gitkeep").touch()
     assert "- auth_method ci: 2 logins lose all access" in site.sync(POLICY, "--prune", "--revoke-logins", status=8)
-    assert "- policy report: 2 logins lose key:write report/*" in site.apply(METHOD, "--prune")
+    assert "- policy report: 2 logins lose key:write report/*" in site.apply(METHOD, "--prune", "--revoke-logins")
 
 
 def test_last_management_token_is_not_deleted(site: Site) -> None:

@@ -1,6 +1,7 @@
 """A sync applies changed binding rules to the logins that never expire."""
 
 import json
+import time
 import uuid
 from typing import Any
 
@@ -219,6 +220,32 @@ def test_identities_are_restored(site: Site) -> None:
 def login_row(site: Site, accessor: str) -> dict[str, Any]:
     rows = json.loads(site.admin.stdout("acl", "token", "list", "-o", "json"))
     return dict(next(row for row in rows if row["accessor"] == accessor))
+
+
+def test_login_without_grants_expires_unless_a_revert_restores_them(site: Site) -> None:
+    site.apply(files(ANN))
+    log_in(site, "ann")
+    start, week = time.time_ns(), 7 * 86_400 * 10**9
+    site.apply(files())
+    assert start + week <= login_row(site, "ann")["details"]["expires"] <= time.time_ns() + week
+    site.apply(files(ANN))
+    assert not login_row(site, "ann")["details"]["expires"]
+
+
+def test_prune_refuses_to_strip_a_login_that_no_revert_could_restore(site: Site) -> None:
+    site.apply(files(NOMAD))
+    site.server.seed(acl.AclSetToken("old", hash_of("old"), grants=acl.Grants(("shop",)), method="ci"))
+    assert "login old (ci): --prune deletes its policy shop" in site.apply(
+        files(NOMAD, without="shop"), "--prune", status=2
+    )
+    site.apply(files(NOMAD, without="shop"), "--prune", "--revoke-logins")
+
+
+def test_removed_rule_names_the_logins_that_keep_their_grants_until_they_expire(site: Site) -> None:
+    site.apply(files(ANN, ttl="1h"))
+    log_in(site, "ann")
+    assert "until they expire" not in site.apply(files(ANN, BOB, ttl="1h"))
+    assert "logins that keep their grants until they expire: 1;" in site.apply(files(BOB, ttl="1h"))
 
 
 def test_login_during_a_sync_is_compared_after_the_last_write(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError
 from coordd.messages import acl
 from coordd.messages.command import AclDeleteToken
-from coordd_cli.access.sync import secret_files
+from coordd_cli.access.sync import cluster, secret_files
 from coordd_cli.access.token_names import accessor_of
 from coordd_cli.core.connect import Link
 from tests.support import fork_server
@@ -180,6 +181,14 @@ def test_expiring_tokens_need_the_field_and_their_export_has_it(site: Site) -> N
     assert site.apply(site.export(), "--prune") == "no changes\n"
     assert "~ token a: expires at 2117-02-20T23:53:38Z" in site.apply(f"[token.a]\n{line.replace('2116', '2117')}")
     assert "expires = 2117" in site.export()
+
+
+def test_expired_token_that_awaits_its_deletion_is_not_revived(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.apply(SHOP + "[token.a]\nexpires = 2116-01-01T00:00:00Z")
+    monkeypatch.setattr(cluster, "time", SimpleNamespace(time_ns=lambda: (1 << 62) + 1))
+    site.apply(SHOP + "[token.a]\nexpires = 2117-01-01T00:00:00Z", status=2)
+    monkeypatch.undo()
+    assert "expires = 2116" in site.export()
 
 
 def test_token_whose_date_has_passed_is_not_created_and_does_not_stay(site: Site) -> None:

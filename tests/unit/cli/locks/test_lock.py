@@ -300,7 +300,7 @@ def test_forced_release_stops_the_watching_holder_first(cli: Cli, server: SmallC
     waiter = start("a", "--", "sh", "-c", f"test ! -e /proc/{pid}")
     wait_for(lambda: locks(cli, "waiting")["a"])
     assert cli.run("lock", "release", "a", "--reason", "repair").returncode == 0
-    assert "released by an operator (repair)" in holder.communicate(timeout=TIMEOUT_S)[1]
+    assert "released by force (repair)" in holder.communicate(timeout=TIMEOUT_S)[1]
     assert (holder.returncode, waiter.wait(TIMEOUT_S)) == (6, 0)
 
 
