@@ -52,6 +52,7 @@ class Change(NamedTuple):
         held, who = _held(self.token), _label(self.token)
         effects = [f"{who} loses {kind} {name}" for kind, name in sorted(held - self.links)]
         effects += [f"{who} regains {kind} {name}" for kind, name in sorted(self.links - held)]
+        effects = effects or [f"{who} no longer expires" if held else f"{who} has no grants, and expires in seven days"]
         return Step("delete" if self.deletes else "update", Key("login", self.token.accessor), effects)
 
     def granted(self) -> TokenInfo:
@@ -98,6 +99,8 @@ def changes(snapshot: Snapshot, target: Target, declared: Collection[Key], *, re
             if held != links:
                 changed.append(Change(token, decision.claims, links, decision.deletes))
                 doubt = decision.doubt if held - links else ""
+            elif bool(held) == bool(token.details.expires):  # its grants were changed outside a sync
+                changed.append(Change(token, claims, links, deletes=False))
         elif pruned := [link for link in held if link in snapshot.objects and link not in target.objects]:
             doubt = "--prune deletes its {} {}, and it has no claims by which a revert could restore that".format(
                 *min(pruned)

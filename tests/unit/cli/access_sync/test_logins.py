@@ -232,6 +232,24 @@ def test_login_without_grants_expires_unless_a_revert_restores_them(site: Site) 
     assert not login_row(site, "ann")["details"]["expires"]
 
 
+def test_login_that_lost_its_grants_outside_a_sync_expires(site: Site) -> None:
+    site.apply(files(NOMAD))
+    log_in(site, "job", team="pay")
+    site.server.seed(acl.AclRemoveRole(login_row(site, "job")["details"]["roles"][0]))
+    site.apply(files(NOMAD, without="tasks"))
+    assert login_row(site, "job")["details"]["expires"]
+    assert site.apply(files(NOMAD, without="tasks")) == "no changes\n"
+
+
+def test_login_that_regained_its_grants_outside_a_sync_does_not_expire(site: Site) -> None:
+    site.apply(files(ANN))
+    log_in(site, "ann")
+    site.apply(files())
+    site.admin("acl", "token", "update", "ann", "--policy", "pay")
+    site.apply(files(ANN))
+    assert not login_row(site, "ann")["details"]["expires"]
+
+
 def test_prune_refuses_to_strip_a_login_that_no_revert_could_restore(site: Site) -> None:
     site.apply(files(NOMAD))
     site.server.seed(acl.AclSetToken("old", hash_of("old"), grants=acl.Grants(("shop",)), method="ci"))
