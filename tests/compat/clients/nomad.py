@@ -16,13 +16,13 @@ import pytest
 from coordd.client import HttpClient
 from coordd.errors import DeniedError
 from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment, request, request_json, retry_until
-from tests.e2e.manual.pages import snippet
 from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
 
 __all__ = ["run"]
 
 PACKAGE = "nomad=1.11.3"
+GUIDE = Path(__file__).parents[3] / "docs" / "teams.md"
 _NOBODY = 65534
 AGENT_RULES = """
 agent_prefix ""   { policy = "read" }
@@ -198,7 +198,7 @@ def run() -> bool:
 
 
 def _confine_to_team(coordd: Deployment, nomad: Nomad) -> None:
-    recipe = snippet("teams.md", "Nomad")
+    recipe = GUIDE.read_text().partition("## Nomad")[2].partition("```toml\n")[2].partition("```")[0]
     recipe = recipe.replace("https://nomad.example.com:4646", nomad.url)
     assert "example.com" not in recipe
     coordd.access.sync(TEAMS % AGENT_RULES + recipe, "--prune", "--revoke-logins")
