@@ -241,7 +241,7 @@ def test_team_solves_its_own_problems(site: Site) -> None:
     section, host = (PAGE, "Solve a team's own problems"), site.pay.host
     assert "pay-vault" in host.shell(snippet(*section, "--team").replace("shop", "pay"))
     assert "64 MiB" in host.shell(snippet(*section, "quota list"))
-    assert "denied" in site.shop.host.shell(snippet(*section, "acl why"), 4)
+    assert "no rule" in site.shop.host.shell(snippet(*section, "acl why"), 4)
     host.shell(snippet(*section, "lock release").replace("shop/nightly", "pay/job"))
     wait_for(lambda: "it hangs" in host.shell("cat programs.log"), "the job to stop")
 
