@@ -607,7 +607,7 @@ def test_waiter_gets_the_reason_why_its_wait_ended() -> None:
     with pytest.raises(TimedOutError, match="removed from the queue"):
         steps.send(of_session(9))
     _, steps = waiting_for_two()
-    with pytest.raises(LockLostError, match="by an operator: repair"):
+    with pytest.raises(LockLostError, match="by force: repair"):
         steps.send(of_session(9, lost=(LostLock("mine", "a", 9, "repair"),)))
 
 
