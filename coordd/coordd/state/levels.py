@@ -24,8 +24,6 @@ def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
         keep_password_salt(rows.password_salts, rows.cluster_id())
     if command.level >= levels.FIFO_ETCD_CLAIMS and rows.key_history.count:
         lock_claims.close_free_locks(rows)
-    if command.level >= levels.KEY_QUOTAS:
-        rows.touch("acl")  # `ExplainedTokens` has the level
     held_keys.recount(rows)
     last_backup.initialize(rows)
     return Done(rows.index)

@@ -61,6 +61,7 @@ _VALUES = {
     "hash": "0",
     "key": "other/a",
     "keys": "true",
+    "kind": "service",
     "last": "1000000h",
     "limit": "100",
     "lock": "lock",

@@ -185,7 +185,10 @@ CASES = {
         on("cd", _FULL) | on("d", {"coordd_up": 1, "coordd_voter": 0}),
         ("CoorddDiskFull name=c", "CoorddDiskFull name=d"),
     ),
-    "quota-nearly-full": Case({"coordd_quota_used_bytes prefix=shop/": 90}, ("CoorddQuotaNearlyFull prefix",)),
+    "quota-nearly-full": Case(
+        {"coordd_quota_used_bytes prefix=shop/": 90, "coordd_quota_max_bytes prefix=shop/": 100},
+        ("CoorddQuotaNearlyFull prefix=shop/",),
+    ),
     "expiry-postponed": Case(on("a", {"coordd_expiries_postponed": 2}), ("CoorddExpiryPostponed",)),
     "disk-slow": Case(on("b", {"coordd_disk_slow_seconds": 0.7}), ("CoorddDiskSlow name=b",)),
     "state-lost": Case(on("b", {"coordd_states_lost_total": _once(1)}), ("CoorddStateLost name=b",)),

@@ -13,7 +13,7 @@ from coordd.client.transactions import put
 from coordd.errors import DamagedError, InvalidError, StorageError
 from coordd.messages import command as c
 from coordd.messages import levels
-from coordd.messages.acl import AclRemovePolicy, AclSetToken
+from coordd.messages.acl import AclRemovePolicy, AclSetToken, LoginClaims
 from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
@@ -67,6 +67,7 @@ EXTRA_COMMANDS: list[c.Command] = [
     c.BringPast(1, (Before(1, "node", "n", "joined", "n", accessor="a", author="ci"),)),
     AclSetToken("user", b"\x91" * 32, "ann", method="builtin/etcd-user"),
     c.AclPutToken("user", b"\x92" * 32, (), "ann"),
+    AclSetToken("claims", b"\x93" * 32, method="ci", claims=LoginClaims({"user": "ann"}, {})),
 ]
 """Commands that fill the tables that the applied part of the recorded log leaves empty."""
 TWO_PHASE_TABLES = {"intents", "commits", "commit_pauses"}

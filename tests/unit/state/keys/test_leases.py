@@ -71,7 +71,7 @@ def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monk
         assert result == old.run(command)
         assert_counts_match_keys(state)
     content, expected = state.content(), old.content()
-    content["topics"] = [row for row in content["topics"] if row[0] not in ("acl", "servers")]  # from the level's rise
+    content["topics"] = [row for row in content["topics"] if row[0] != "servers"]  # level 12 lacks that topic
     for table in ("kv", "key_events", "key_history", "topics", "locks"):
         assert content[table] == expected[table]
     replica = StateHarness()
