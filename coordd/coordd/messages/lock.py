@@ -156,12 +156,12 @@ class ForceLockRelease(CommandOfLevel5, frozen=True, tag="lo"):
 
     @property
     def names_grant(self) -> bool:
-        """Whether the command can affect only one holder, which it names."""
+        """Return whether the command names a fencing token or a session, and so can affect only that holder."""
         return not self.end_delay and bool(self.if_session if self.of_key else self.token)
 
     @property
     def resources(self) -> tuple[tuple[str, str], ...]:
-        """The resources and names that a token without `operator:write` must be allowed to write."""
+        """Return the resources and names that a token without `operator:write` must be allowed to write."""
         return (("key", self.name),) if self.of_key else (("lock", self.name), ("key", f"{self.name}/.lock"))
 
     def for_log(self) -> ForceLockRelease:

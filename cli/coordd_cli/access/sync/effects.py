@@ -7,11 +7,9 @@ from msgspec.structs import replace
 
 from coordd.messages.durations import moment
 from coordd_cli.access.sync.declarations import POLICY, BindingRule, Key, Method, Token
-from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
+from coordd_cli.access.sync.simulation import NO_PERMISSIONS, Simulation, Subject
 
 _MAX_LABELS = 10
-_ABSENT = Permissions(False, frozenset())
-"""A token or role that does not exist is compared as one without grants."""
 
 
 def take_step(simulation: Simulation, key: Key) -> list[str]:
@@ -21,7 +19,7 @@ def take_step(simulation: Simulation, key: Key) -> list[str]:
     alone = Subject(token=Token((key.name,)), labels=["the policy"])
     if key.kind == POLICY:
         subjects = [*subjects, alone]
-    before = [simulation.permissions(subject, simulation.current) or _ABSENT for subject in subjects]
+    before = [simulation.permissions(subject, simulation.current) or NO_PERMISSIONS for subject in subjects]
     simulation.move(key, simulation.after)
     if isinstance(new, Method):
         return list(_method_effects(old if isinstance(old, Method) else replace(new, binding_rules=()), new))
@@ -29,7 +27,7 @@ def take_step(simulation: Simulation, key: Key) -> list[str]:
         return [*_revoked(subjects), *_method_effects(old, replace(old, binding_rules=()))]
     by_change: dict[tuple[str, str], list[Subject]] = defaultdict(list)
     for subject, could in zip(subjects, before, strict=True):
-        if (can := simulation.permissions(subject, simulation.current) or _ABSENT) != could:
+        if (can := simulation.permissions(subject, simulation.current) or NO_PERMISSIONS) != could:
             for change in simulation.changes(could, can):
                 # The policy itself is named only for a change that reaches none of its tokens and roles.
                 if subject is not alone or change not in by_change:

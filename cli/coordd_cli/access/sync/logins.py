@@ -28,7 +28,7 @@ from coordd.messages.query import TokenInfo
 from coordd_cli.access.sync.cluster import read_snapshot
 from coordd_cli.access.sync.declarations import METHOD, POLICY, ROLE, Key, Method, Objects
 from coordd_cli.access.sync.plan import Step
-from coordd_cli.access.sync.simulation import Permissions, Simulation, Subject
+from coordd_cli.access.sync.simulation import NO_PERMISSIONS, Permissions, Simulation, Subject
 from coordd_cli.access.sync.snapshot import Snapshot, login_method, token_declaration
 from coordd_cli.access.sync.target import Target
 from coordd_cli.access.sync.writes import REMNANT_LIFETIME
@@ -36,7 +36,6 @@ from coordd_cli.access.token_options import claims_cell
 from coordd_cli.core.call import Call
 from coordd_cli.core.render import listed
 
-_NONE = Permissions(False, frozenset())
 _MAX_PASSES = 3
 _REMAPPED = "the claim mappings have changed since the login"
 """The stored claims may then mean something else, so they restore no grants."""
@@ -212,7 +211,7 @@ class _State:
     def _permissions(self, links: Iterable[Link]) -> Permissions:
         grants, roles = grants_of(links, "")
         token = TokenInfo("", "", grants.policies, False, 0, 0, TokenDetails(grants, role_names=roles))
-        return self._simulation.permissions(Subject(token=token_declaration(token)), self.objects) or _NONE
+        return self._simulation.permissions(Subject(token=token_declaration(token)), self.objects) or NO_PERMISSIONS
 
     def bind(self, key: Key, claims: LoginClaims) -> tuple[set[Link], set[Link]]:
         """Return the links that the rules name for these claims, and the links that a new login would get."""

@@ -40,6 +40,10 @@ class Permissions(NamedTuple):
     rules: frozenset[str]
 
 
+NO_PERMISSIONS = Permissions(False, frozenset())
+"""A token or role that does not exist is compared as one without grants."""
+
+
 @dataclass(eq=False)
 class Subject:
     """A role, a token that the sync changes, or all unchanged tokens with the same grants and auth method."""
